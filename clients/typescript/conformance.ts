@@ -110,8 +110,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     retention_ms,
     fingerprint,
   }) => {
-    const options = { scope, ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms), fingerprint };
-    const done = await client.once(key, options, async () => {
+    const options = { scope, ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms) };
+    const done = await client.once(key, fingerprint === undefined ? options : { ...options, fingerprint }, async () => {
       await sleep(work_ms);
       if (unknown) throw new tenure.UnknownError("the effect", "the scenario wants this");
       return result.repeat(repeat ?? 1);
@@ -142,7 +142,10 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   },
   "enqueue.options": (args) =>
     client.enqueue(args.queue, args.body, {
-      ...args,
+      ...(args.group && { group: args.group }),
+      priority: args.priority,
+      tenant: args.tenant,
+      headers: args.headers,
       at: args.at_unix_ms && new Date(args.at_unix_ms),
       mergeKey: args.merge_key,
       mergeUntil: args.merge_until,

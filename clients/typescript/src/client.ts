@@ -1,27 +1,29 @@
 // The client, with one method for each feature of Tenure. It puts the parts together: `transport`,
 // `leases`, `once`, `jobs`, `web` and `primitives`. Each part uses only the parts before it.
 
-import { enqueue, type EnqueueOptions } from "./jobs/enqueue.js";
+import { enqueue, ENQUEUE_OPTIONS, type EnqueueOptions } from "./jobs/enqueue.js";
 import type { Job } from "./jobs/job.js";
 import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
-import { type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
+import { QUEUE_OPTIONS, type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
 import { Schedule } from "./jobs/schedule.js";
-import { type Handler, work, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
-import { type CampaignOptions, runAsLeader } from "./leases/campaign.js";
+import { type Handler, work, WORKER_OPTIONS, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
+import { CAMPAIGN_OPTIONS, type CampaignOptions, runAsLeader } from "./leases/campaign.js";
 import { refuseIfAbandoned } from "./leases/lease.js";
-import { lock, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
-import { noteBindings, Session, type SessionOptions } from "./leases/session.js";
+import { lock, LOCK_OPTIONS, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
+import { noteBindings, Session, SESSION_OPTIONS, type SessionOptions } from "./leases/session.js";
 import { checkedScope, type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
-import { once, type Once, type OnceOptions } from "./once/once.js";
+import { once, type Once, ONCE_OPTIONS, type OnceOptions } from "./once/once.js";
 import type { Attempt } from "./once/record.js";
 import { isPlainObject } from "./once/results.js";
 import { refuseMissingConditions } from "./primitives/conditions.js";
 import { Counter, Pool } from "./primitives/counters-and-pools.js";
-import type { Follower, FollowOptions } from "./primitives/follower.js";
+import { FOLLOW_OPTIONS, type Follower, type FollowOptions } from "./primitives/follower.js";
 import {
+  DELETE_OPTIONS,
   type Entry,
   entry,
   list,
+  PUT_OPTIONS,
   type PutOptions,
   type Requirements,
   requirements,
@@ -29,16 +31,33 @@ import {
 } from "./primitives/key-values.js";
 import { followLeader, type Leader, readLeader } from "./primitives/leader.js";
 import { Registry } from "./primitives/registry.js";
-import { type Reservation, reserve, type ReserveOptions } from "./primitives/reservation.js";
-import { followSettings, type Settings, type SettingsOptions } from "./primitives/settings.js";
+import { type Reservation, reserve, RESERVE_OPTIONS, type ReserveOptions } from "./primitives/reservation.js";
+import { followSettings, type Settings, SETTINGS_OPTIONS, type SettingsOptions } from "./primitives/settings.js";
 import { type Transaction, type TransactionResult, wire } from "./primitives/transaction.js";
-import { type Watch, watch, type WatchOptions } from "./primitives/watch.js";
-import { content, required, type Rest, split } from "./transport/arguments.js";
-import { type Body, type CallOptions, Calls, type ClientOptions } from "./transport/calls.js";
+import { type Watch, watch, WATCH_OPTIONS, type WatchOptions } from "./primitives/watch.js";
+import {
+  checkOptions,
+  content,
+  optionsOf,
+  refuseMissing,
+  refuseSurplus,
+  required,
+  type Rest,
+  split,
+} from "./transport/arguments.js";
+import {
+  type Body,
+  CALL_OPTIONS,
+  type CallOptions,
+  Calls,
+  CLIENT_OPTIONS,
+  type ClientOptions,
+} from "./transport/calls.js";
+import { TLS_OPTIONS } from "./transport/connections.js";
 import { brand } from "./transport/copies.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./transport/errors.js";
 import { sleep } from "./transport/signals.js";
-import { idempotent, type IdempotentOptions, type Middleware } from "./web/middleware.js";
+import { idempotent, IDEMPOTENT_OPTIONS, type IdempotentOptions, type Middleware } from "./web/middleware.js";
 
 /** How many times `update` tries. A key with more contention needs a lock. */
 const UPDATE_TRIES = 100;
@@ -48,12 +67,15 @@ const UPDATE_TRIES = 100;
  * the process alive, and does not have to be closed.
  *
  * Any call can throw a `RefusedError` or an `UnavailableError`, and then nothing has changed. A
- * change can also throw an `UnknownError`, and may then have happened.
+ * change can also throw an `UnknownError`, and may then have happened. An option that a call does
+ * not know throws an `InvalidError`.
  */
 export class Client {
   readonly #ownCalls: Calls;
 
-  constructor(options: ClientOptions = {}) {
+  constructor(...rest: [options?: ClientOptions]) {
+    const options = optionsOf("Client", rest, CLIENT_OPTIONS);
+    checkOptions("tls", options.tls, TLS_OPTIONS);
     this.#ownCalls = new Calls(options);
   }
 
@@ -72,7 +94,7 @@ export class Client {
   lock<T>(name: string, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
   lock(name: string, options?: LockOptions): Promise<LockGuard>;
   async lock<T>(name: string, ...rest: Rest<LockOptions, LockGuard, T>): Promise<T | LockGuard> {
-    const [options, work] = split(rest);
+    const [options, work] = split("lock", rest, LOCK_OPTIONS);
     const held = await named("lock", lock(this.#calls, name, options));
     return work ? withLock(held, work) : held;
   }
@@ -86,7 +108,7 @@ export class Client {
   leader<T>(name: string, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
   leader(name: string, options?: LockOptions): Promise<LockGuard>;
   async leader<T>(name: string, ...rest: Rest<LockOptions, LockGuard, T>): Promise<T | LockGuard> {
-    const [options, work] = split(rest);
+    const [options, work] = split("leader", rest, LOCK_OPTIONS);
     const wait = options.wait ?? Infinity;
     const held = await named("leader", lock(this.#calls, name, { ...options, wait, campaign: true }));
     return work ? withLock(held, work) : held;
@@ -112,12 +134,13 @@ export class Client {
   ): Promise<T | undefined>;
   runAsLeader<T>(name: string, work: (term: LockGuard) => T | Promise<T>): Promise<T | undefined>;
   async runAsLeader<T>(name: string, ...rest: Rest<CampaignOptions, LockGuard, T>): Promise<T | undefined> {
-    const [options, work] = split(rest);
+    const [options, work] = split("runAsLeader", rest, CAMPAIGN_OPTIONS);
     return runAsLeader(this.#calls, name, options, required(work));
   }
 
   /** The value that the leader publishes, and its token, which is larger for each new leader. */
-  getLeader(name: string, options?: CallOptions): Promise<Leader | undefined> {
+  async getLeader(name: string, ...rest: [options?: CallOptions]): Promise<Leader | undefined> {
+    const options = optionsOf("getLeader", rest, CALL_OPTIONS);
     return readLeader((path, body) => this.#calls.read(path, body, options), name);
   }
 
@@ -125,7 +148,11 @@ export class Client {
    * Follows what `getLeader` returns. Throws if the first read fails. The leader may have changed a
    * moment ago, so use it as a hint for forwarding: only its token protects data.
    */
-  followLeader(name: string, options: FollowOptions<Leader | undefined> = {}): Promise<Follower<Leader | undefined>> {
+  async followLeader(
+    name: string,
+    ...rest: [options?: FollowOptions<Leader | undefined>]
+  ): Promise<Follower<Leader | undefined>> {
+    const options = optionsOf("followLeader", rest, FOLLOW_OPTIONS);
     return followLeader(this.#calls, name, options);
   }
 
@@ -133,19 +160,22 @@ export class Client {
    * Identifies the cluster that issues this client's fencing tokens. Send it to a guard with the
    * token, because tokens of different issuers cannot be compared.
    */
-  async issuer(options?: CallOptions): Promise<string> {
+  async issuer(...rest: [options?: CallOptions]): Promise<string> {
+    const options = optionsOf("issuer", rest, CALL_OPTIONS);
     const status = this.#calls.read<{ issuer_id: string }>("/v1/status", { linearizable: true }, options);
     return (await named("issuer", status)).issuer_id;
   }
 
   /** A session for several locks, or for keys that end with it. */
-  async session(options: SessionOptions & CallOptions = {}): Promise<Session> {
+  async session(...rest: [options?: SessionOptions & CallOptions]): Promise<Session> {
+    const options = optionsOf("session", rest, { ...SESSION_OPTIONS, ...CALL_OPTIONS });
     refuseIfAbandoned();
     return named("session", Session.create(this.#calls, options));
   }
 
   /** Reads a key; `undefined` if it does not exist. */
-  async get(key: string, options?: CallOptions): Promise<Entry | undefined> {
+  async get(key: string, ...rest: [options?: CallOptions]): Promise<Entry | undefined> {
+    const options = optionsOf("get", rest, CALL_OPTIONS);
     try {
       return entry((await this.#calls.read<{ record: WireRecord }>("/v1/kv:get", { key }, options)).record);
     } catch (error) {
@@ -158,7 +188,10 @@ export class Client {
    * Writes a key and returns its revision. Throws a `ConflictError` if `ifRevision` does not hold,
    * and a `FencedError` or `LostError` if a required lock is lost.
    */
-  async put(key: string, value: string | Uint8Array, options: PutOptions & CallOptions = {}): Promise<number> {
+  async put(key: string, value: string | Uint8Array, ...rest: [options?: PutOptions & CallOptions]): Promise<number> {
+    const options = optionsOf("put", rest, PUT_OPTIONS);
+    refuseMissing(options, "session");
+
     const body = { key, ...content("value", value), session: options.session?.id, ...requirements(options) };
     noteBindings(body);
     type Put = { header: { revision: string } };
@@ -176,8 +209,9 @@ export class Client {
   async update(
     key: string,
     change: (text?: string) => string | Promise<string>,
-    options?: CallOptions,
+    ...rest: [options?: CallOptions]
   ): Promise<number> {
+    const options = optionsOf("update", rest, CALL_OPTIONS);
     for (let tries = 1; ; tries++) {
       const before = await this.get(key, options);
       const value = await change(before?.value);
@@ -186,12 +220,13 @@ export class Client {
       } catch (error) {
         if (!(error instanceof ConflictError) || tries === UPDATE_TRIES) throw error;
       }
-      await sleep(Math.random() * 10 * tries, options?.signal);
+      await sleep(Math.random() * 10 * tries, options.signal);
     }
   }
 
   /** Deletes a key. Returns whether it existed. Requirements fail as in `put`. */
-  async delete(key: string, options: Requirements & CallOptions = {}): Promise<boolean> {
+  async delete(key: string, ...rest: [options?: Requirements & CallOptions]): Promise<boolean> {
+    const options = optionsOf("delete", rest, DELETE_OPTIONS);
     const body = { key, ...requirements(options) };
     type Deleted = { deleted: string };
     return (await named("delete", this.#calls.change<Deleted>("/v1/kv:delete", body, options))).deleted !== "0";
@@ -201,7 +236,8 @@ export class Client {
    * Reads all keys that begin with `prefix`, in order, all at the same revision. If that revision
    * is compacted meanwhile, it starts again, and throws a `CompactedError` after five tries.
    */
-  async list(prefix: string, options?: CallOptions): Promise<Entry[]> {
+  async list(prefix: string, ...rest: [options?: CallOptions]): Promise<Entry[]> {
+    const options = optionsOf("list", rest, CALL_OPTIONS);
     return (await list(this.#calls, prefix, options)).entries;
   }
 
@@ -209,7 +245,8 @@ export class Client {
    * Follows all keys that begin with `prefix`. It reports every change that is made after the
    * promise has resolved: `for await (const event of await client.watch("prices/"))`.
    */
-  watch(prefix: string, options: WatchOptions = {}): Promise<Watch> {
+  async watch(prefix: string, ...rest: [options?: WatchOptions]): Promise<Watch> {
+    const options = optionsOf("watch", rest, WATCH_OPTIONS);
     return named("watch", watch(this.#calls, prefix, options));
   }
 
@@ -223,7 +260,9 @@ export class Client {
    */
   once<T>(key: IdempotencyKey, options: OnceOptions<T>, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   async once<T>(key: IdempotencyKey, ...rest: Rest<OnceOptions<T>, Attempt, T>): Promise<Once<T>> {
-    const [options, work] = split(rest);
+    const [options, work] = split("once", rest, ONCE_OPTIONS);
+    refuseMissing(options, "fingerprint");
+
     const name = { key: keyText(key), scope: checkedScope(options.scope) };
     return once(this.#calls, name, options, required(work));
   }
@@ -233,23 +272,28 @@ export class Client {
    * for every retry. For Express, Connect and `node:http`, and as `preHandler` for Fastify.
    */
   // biome-ignore lint/suspicious/noExplicitAny: each framework has its own request type
-  idempotent<Request = any>(options: IdempotentOptions<Request>): Middleware<Request> {
-    return idempotent(this.#calls, options);
+  idempotent<Request = any>(...rest: [options: IdempotentOptions<Request>]): Middleware<Request> {
+    return idempotent(this.#calls, optionsOf("idempotent", rest, IDEMPOTENT_OPTIONS));
   }
 
   /** Adds a job to a queue. A payload that is not text or bytes becomes JSON. */
-  async enqueue(queue: string, payload: unknown, options: EnqueueOptions = {}): Promise<EnqueuedJob> {
+  async enqueue(queue: string, payload: unknown, ...rest: [options?: EnqueueOptions]): Promise<EnqueuedJob> {
+    const options = optionsOf("enqueue", rest, ENQUEUE_OPTIONS);
     return named("enqueue", enqueue(this.#calls, queue, payload, options));
   }
 
   /** Returns the handle of the job with this id, or with this key in a queue. It makes no call. */
-  job(job: string | { queue: string; key: Id }): JobHandle {
+  job(job: string | { queue: string; key: Id }, ...surplus: []): JobHandle {
+    refuseSurplus("job", surplus, "give an id, or { queue, key }");
+    if (typeof job !== "string") checkOptions("job", job, { queue: "other", key: "other" });
+
     const name = typeof job === "string" ? { id: job } : { queue: job.queue, key: idText(job.key) };
     return new JobHandle(this.#calls, name);
   }
 
   /** Changes the given settings of a queue, and creates it if necessary. */
-  async configureQueue(queue: string, { signal, ...settings }: QueueSettings & CallOptions): Promise<void> {
+  async configureQueue(queue: string, ...rest: [settings: QueueSettings & CallOptions]): Promise<void> {
+    const { signal, ...settings } = optionsOf("configureQueue", rest, QUEUE_OPTIONS);
     const body = { queue, settings: wireSettings(settings) };
     await named("configureQueue", this.#calls.change("/v1/queues:configure", body, { signal }));
   }
@@ -269,7 +313,9 @@ export class Client {
     queues: string | readonly string[] | Record<string, Handler>,
     ...rest: Rest<WorkerOptions, Job, unknown>
   ): Promise<WorkStats> {
-    const [options, handler] = split(rest);
+    const [options, handler] = split("worker", rest, WORKER_OPTIONS);
+    if (isPlainObject(queues)) refuseSurplus("worker", [handler], "each queue of the object has its handler");
+
     const pairs = isPlainObject(queues)
       ? Object.entries(queues)
       : [queues].flat().map((queue) => [queue, handler] as const);
@@ -284,34 +330,39 @@ export class Client {
    * throws for a refused version, login, certificate or permission, or an unknown namespace.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
-  settings<T = any>(name: string, options: SettingsOptions<T> = {}): Promise<Settings<T>> {
+  async settings<T = any>(name: string, ...rest: [options?: SettingsOptions<T>]): Promise<Settings<T>> {
+    const options = optionsOf("settings", rest, SETTINGS_OPTIONS);
     return followSettings(this.#calls, name, options);
   }
 
   /** Returns a schedule, which enqueues jobs by a calendar. Its `put` creates it. */
-  schedule(name: string): Schedule {
+  schedule(name: string, ...surplus: []): Schedule {
+    refuseSurplus("schedule", surplus, "write schedule(name).put(calendar, queue, payload, options)");
     return new Schedule(this.#calls, name);
   }
 
   /** Returns the registry, in which services register their instances and find each other. */
-  registry(): Registry {
+  registry(...surplus: []): Registry {
+    refuseSurplus("registry", surplus, "give the service and the options to `register`, `find` or `follow`");
     return new Registry(this.#calls);
   }
 
   /** Returns a counter. Its first change creates it. */
-  counter(name: string): Counter {
+  counter(name: string, ...surplus: []): Counter {
+    refuseSurplus("counter", surplus, "write counter(name).add(by, { min, max })");
     return new Counter(this.#calls, name);
   }
 
   /** A number that no other caller gets. With `count` it is the first of that many numbers. */
-  async next(sequence: string, options: { count?: number } & CallOptions = {}): Promise<number> {
-    const { count, signal } = options;
+  async next(sequence: string, ...rest: [options?: { count?: number } & CallOptions]): Promise<number> {
+    const { count, signal } = optionsOf("next", rest, { ...CALL_OPTIONS, count: "other" });
     const body = { name: sequence, block: count };
     return Number((await this.#calls.change<{ first: string }>("/v1/sequences:next", body, { signal })).first);
   }
 
   /** Returns a pool of identical units that can be reserved, such as seats. */
-  pool(name: string): Pool {
+  pool(name: string, ...surplus: []): Pool {
+    refuseSurplus("pool", surplus, "write pool(name).create(size)");
     return new Pool(this.#calls, name);
   }
 
@@ -326,7 +377,7 @@ export class Client {
   reserve<T>(pool: string, work: (reservation: Reservation) => T | Promise<T>): Promise<T>;
   reserve(pool: string, options: ReserveOptions & { renew: false }): Promise<Reservation>;
   async reserve<T>(pool: string, ...rest: Rest<ReserveOptions, Reservation, T>): Promise<T | Reservation> {
-    const [options, work] = split(rest);
+    const [options, work] = split("reserve", rest, RESERVE_OPTIONS);
     if (!work && options.renew !== false) {
       throw new InvalidError("reserve: give the function that does the work, or `renew: false` for a fixed time");
     }
@@ -335,7 +386,8 @@ export class Client {
   }
 
   /** Makes several changes in one step, or none of them. */
-  async transaction(transaction: Transaction, options?: CallOptions): Promise<TransactionResult> {
+  async transaction(transaction: Transaction, ...rest: [options?: CallOptions]): Promise<TransactionResult> {
+    const options = optionsOf("transaction", rest, CALL_OPTIONS);
     const body = wire(transaction);
     noteBindings(body);
     return named("transaction", this.#calls.change("/v1/txn:run", body, options));
@@ -345,7 +397,8 @@ export class Client {
    * Makes any other call of the HTTP API that changes something, such as
    * `change("locks:force-release", { ... })`. The change happens at most once.
    */
-  async change<T = unknown>(call: string, body: Body, options?: CallOptions): Promise<T> {
+  async change<T = unknown>(call: string, body: Body, ...rest: [options?: CallOptions]): Promise<T> {
+    const options = optionsOf("change", rest, CALL_OPTIONS);
     refuseMissingConditions(body, call);
     noteBindings(body);
     return this.#calls.change(`/v1/${call}`, body, options);
@@ -355,7 +408,8 @@ export class Client {
    * Makes any other call of the HTTP API that only reads, such as `read("locks:get", { name })` or
    * `read("queues")`. The `wait_ms` of a long poll is added to the timeout.
    */
-  read<T = unknown>(call: string, body: Body = {}, options?: CallOptions): Promise<T> {
+  async read<T = unknown>(call: string, body: Body = {}, ...rest: [options?: CallOptions]): Promise<T> {
+    const options = optionsOf("read", rest, CALL_OPTIONS);
     return this.#calls.read(`/v1/${call}`, body, options);
   }
 

@@ -17,6 +17,7 @@ import { Client } from "./client.js";
 import { stepHooks } from "./jobs/steps.js";
 import { type IdempotencyKey, keyText } from "./once/keys.js";
 import { STEP_SCOPE, stepOf } from "./once/record.js";
+import { type KnownOptions, optionsOf, refuseSurplus } from "./transport/arguments.js";
 import { addressesOf, Calls, TEST_ENDPOINTS } from "./transport/calls.js";
 import { bootTime } from "./transport/clock.js";
 import { shared } from "./transport/copies.js";
@@ -44,7 +45,7 @@ export interface TestServer extends AsyncDisposable {
    *
    * If the key is running in several scopes, this throws unless `scope` selects one.
    */
-  expireAttempt(key: IdempotencyKey, options?: { scope?: string }): Promise<void>;
+  expireAttempt(key: IdempotencyKey, options?: ExpireOptions): Promise<void>;
   /**
    * Makes the next run of this step end after its work, as if the worker had died before storing
    * the outcome. `onUnknown` applies, and the job is delivered again at once. The worker must run
@@ -70,6 +71,9 @@ export interface TestServer extends AsyncDisposable {
   stop(): Promise<void>;
 }
 
+type ExpireOptions = { scope?: string };
+const EXPIRE_OPTIONS: KnownOptions<ExpireOptions> = { scope: "other" };
+
 type Hook = (cleanUp: () => Promise<void>) => unknown;
 /** The context of a test in `node:test` or in Vitest. */
 export type TestContext = { after: Hook } | { onTestFinished: Hook };
@@ -86,7 +90,12 @@ const testServer = shared("testServer", { isRunning: false });
  * Starts an empty server, which all clients use until the test ends. Without the context of a test,
  * as in Jest, call `stop()` afterwards.
  */
-export async function tenureServer(context?: TestContext): Promise<TestServer> {
+export async function tenureServer(context?: TestContext, ...surplus: []): Promise<TestServer> {
+  const hint = "it has no options, and takes only the context of the test";
+  refuseSurplus("tenureServer", surplus, hint);
+  const isContext = "after" in Object(context) || "onTestFinished" in Object(context);
+  if (context !== undefined && !isContext) throw new InvalidError(`tenureServer: ${hint}`);
+
   requireRealTicks();
   if (testServer.isRunning) {
     const hint = "pass the context of the test or call stop(), and do not run such tests concurrently";
@@ -120,8 +129,12 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
     endpoint,
     client,
     allow: (endpoints) => void (process.env[TEST_ENDPOINTS] += `,${addressesOf(endpoints).join()}`),
-    expireAttempt: (key, options) => expireAttempt(client, keyText(key), options?.scope),
-    crashStep: (name) => crashes.add(name),
+    expireAttempt: async (key, ...rest) =>
+      expireAttempt(client, keyText(key), optionsOf("expireAttempt", rest, EXPIRE_OPTIONS).scope),
+    crashStep: (name, ...surplus: []) => {
+      refuseSurplus("crashStep", surplus, "give only the name of the step");
+      crashes.add(name);
+    },
     skipBackoff: (queue) => skipBackoff(client, queue),
     skipWait: (queue, name) => skipWait(client, queue, name),
     revokeLock: (name) => revokeLock(client, name),

@@ -100,7 +100,7 @@ test("a slip in reading an outcome never leads to the refund, even if it is caug
     [async (job) => job.ended.outcome("transfer").isDone, /await it/],
     [async (job) => (await job.ended.outcome("transfer")).done, /only the fields isDone/],
     [async (job) => (await job.ended.outcome("transfer")).value.id, /value was not stored/],
-    [async (job) => job.ended.outcome("transfer", () => {}), /\{ settle \}/],
+    [async (job) => job.ended.outcome("transfer", () => {}), /options are settle/],
     [(job) => Promise.all([job.ended.outcome("transfer"), job.ended.outcome("fee")]), /one at a time/],
     [(job) => job.step("ask", () => job.ended.outcome("transfer")), /one at a time/],
   ];

@@ -76,9 +76,10 @@ test("an abandoned handler begins nothing, and its leases are neither renewed no
         stop.abort();
         await new Promise<void>((resolve) => (resume = resolve));
         for (const held of [job, attempt, seat, own, shared]) assert.throws(() => held.check(), /abandoned/);
-        for (const call of [worker.once, worker.reserve, worker.lock] as any[]) {
-          await assert.rejects(call.call(worker, "seats", { scope: "work" }, never), /abandoned/);
+        for (const call of [worker.reserve, worker.lock] as any[]) {
+          await assert.rejects(call.call(worker, "seats", never), /abandoned/);
         }
+        await assert.rejects(worker.once("seats", { scope: "work" }, never), /abandoned/);
         await Promise.all([assert.rejects(waiting, /abandoned/), busy.release()]);
         return "sent";
       }),

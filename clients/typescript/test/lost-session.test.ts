@@ -28,7 +28,7 @@ test("a wait follows its renewals to another member, and keeps its position", as
     const standby = new Client({ endpoints: [first.address, second.address], timeout: "5m" });
     const held = await client.lock(name, { ttl: LONG });
     const session = isExplicit ? await standby.session({ ttl: LONG }) : undefined;
-    const waiting = standby.lock(name, { ttl: LONG, wait: Infinity, session });
+    const waiting = standby.lock(name, { ...(session ? { session } : { ttl: LONG }), wait: Infinity });
     await until("it waits", async () => (await lockOf(name)).waiter_count === "1");
     const behind = client.lock(name, { ttl: LONG, wait: Infinity }, () => {});
     await until("another one waits", async () => (await lockOf(name)).waiter_count === "2");
@@ -117,7 +117,8 @@ test("a wait that ends during an outage leaves the queue when the server returns
     const standby = new Client({ endpoints: proxy.address, timeout: "5m" });
     await client.lock(name, { ttl: { ms: 9 * LONG_MS } });
     const session = isExplicit ? await standby.session({ ttl: LONG }) : undefined;
-    const ended = assert.rejects(standby.lock(name, { ttl: LONG, wait: Infinity, session, signal: stop.signal }));
+    const lease = session ? { session } : { ttl: LONG };
+    const ended = assert.rejects(standby.lock(name, { ...lease, wait: Infinity, signal: stop.signal }));
     await until("it waits", async () => (await lockOf(name)).waiter_count === "1");
 
     takeDown(proxy);

@@ -152,7 +152,7 @@ test("a bad job is refused before the database is touched", async () => {
   await refuses(/256 KiB/, "bad", "a".repeat(256 * 1024 + 1));
   await refuses(/payload: give/, "bad", undefined);
   for (const options of [{ mergeKey: "index" }, { mergeUntil: "done" }, { onDuplicate: "error" }]) {
-    await refuses(/Use `key`/, "bad", "", options);
+    await refuses(/has no such option.* key,/, "bad", "", options);
   }
   await refuses(/key:/, "bad", "", { key: undefined });
   await refuses(/at least 7 days/, "bad", "", { key: 1, keyRetention: "167h" });

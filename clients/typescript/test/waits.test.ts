@@ -93,7 +93,7 @@ describe("a wait", { concurrency: true }, () => {
       /stand alone/,
     ],
     "before a keyed call beside it": [
-      (job) => Promise.all([pause(job), client.enqueue("mails", "", mail(job))]),
+      (job) => Promise.all([pause(job), client.enqueue("mails", "", { key: job.id })]),
       /outside of a step/,
     ],
     "after a key in a nested transaction": [
@@ -128,7 +128,7 @@ describe("a wait", { concurrency: true }, () => {
         inStep = AsyncResource.bind(inStep);
       });
       await inStep(() =>
-        Promise.all([client.once(job.id, { scope: "work" }, nothing), client.enqueue("mails", "", mail(job))]),
+        Promise.all([client.once(job.id, { scope: "work" }, nothing), client.enqueue("mails", "", { key: job.id })]),
       );
     },
   };

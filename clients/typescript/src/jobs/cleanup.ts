@@ -9,7 +9,8 @@
 import { failedError } from "../once/failures.js";
 import { settleHook } from "../once/once.js";
 import { decode, headerOf, type StoredResult } from "../once/results.js";
-import { decide, markUndecided, unknownAttemptOf, unknownPolicy, type WireRecord } from "../once/settle.js";
+import { decide, markUndecided, unknownAttemptOf, type WireRecord } from "../once/settle.js";
+import { type KnownOptions, optionsOf } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { type FailedError, InvalidError, jobLabel, refused } from "../transport/errors.js";
 import { type HandlerCall, labelOf } from "./attempt.js";
@@ -19,6 +20,9 @@ import type { StepOptions } from "./steps.js";
 const OUTCOME_FIELDS = ["isDone", "hasValue", "value", "failure"];
 /** Names that a reader may expect from `once`, from `settle` or from another client. */
 const MISTAKEN_FIELDS = ["done", "is_done", "has_value", "outcome", "result"];
+
+type OutcomeOptions<T> = Pick<StepOptions<T>, "settle">;
+const OUTCOME_OPTIONS: KnownOptions<OutcomeOptions<unknown>> = { settle: "function" };
 
 /** Preview. What a step of an ended job has done. Branch on `isDone`. */
 export interface StepOutcome<T> {
@@ -93,10 +97,10 @@ export class EndedJob {
    * person. That, and any error, ends the attempt with an `AttemptEndedError`, as for a step.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
-  outcome<T = any>(name: string, options: Pick<StepOptions<T>, "settle"> = {}): Promise<StepOutcome<T>> {
+  outcome<T = any>(name: string, ...rest: [options?: OutcomeOptions<T>]): Promise<StepOutcome<T>> {
     const call: HandlerCall = { kind: "outcome", name };
     const promise = this.#cleanup.steps.startWithoutWork(call, async () => {
-      const response = await this.#readAndSettle(name, options);
+      const response = await this.#readAndSettle(name, optionsOf("outcome", rest, OUTCOME_OPTIONS));
       const outcome = this.#outcomeOf(call, response) as StepOutcome<T>;
 
       const neverBegan = response.outcome === "no-effect" && !this.steps.includes(name);
@@ -107,12 +111,10 @@ export class EndedJob {
   }
 
   /** Throws if the outcome stays unknown. */
-  async #readAndSettle(name: string, options: Pick<StepOptions, "settle">): Promise<OutcomeResponse> {
-    if (typeof name !== "string" || typeof options !== "object" || options === null) {
+  async #readAndSettle(name: string, { settle }: OutcomeOptions<unknown>): Promise<OutcomeResponse> {
+    if (typeof name !== "string") {
       throw new InvalidError('outcome: give a name and options, as in outcome("transfer", { settle })');
     }
-    const { settle } = options;
-    unknownPolicy({ settle });
 
     const execution = this.#cleanup.newExecution(this.#calls, {});
     const response = await execution.run(async () => {

@@ -3,8 +3,8 @@
 import { types } from "node:util";
 
 import { type Id, idText } from "../once/keys.js";
-import { content } from "../transport/arguments.js";
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { content, type KnownOptions, refuseMissing } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { type Duration, millis, millisOr, retentionMillis } from "../transport/duration.js";
 import { InvalidError, jobLabel, warn } from "../transport/errors.js";
 import { messagingSpan, traceFields } from "../transport/tracing.js";
@@ -46,8 +46,8 @@ export interface JobOptions {
   onDuplicate?: "return" | "replace" | "error" | undefined;
   /** From -8 to 7. Higher priorities are delivered first. Default: 0. */
   priority?: number | undefined;
-  /** Jobs of the same group run one after the other, in order. */
-  group?: string | undefined;
+  /** Jobs of the same group run one after the other, in order. `undefined` is refused. */
+  group?: string;
   /** The queue serves tenants round robin. */
   tenant?: string | undefined;
   /**
@@ -71,6 +71,35 @@ export interface JobOptions {
   expireAfter?: Duration | undefined;
 }
 
+/** @internal The options that every way to add a job accepts. */
+export const DELIVERY_OPTIONS: KnownOptions<
+  Omit<JobOptions, "at" | "key" | "keyRetention" | "mergeKey" | "mergeUntil" | "onDuplicate">
+> = {
+  delay: "other",
+  priority: "other",
+  group: "other",
+  tenant: "other",
+  maxAttempts: "other",
+  headers: "object",
+  visibility: "other",
+  retention: "other",
+  expireAfter: "other",
+};
+
+/** @internal */
+export const JOB_OPTIONS: KnownOptions<JobOptions> = {
+  ...DELIVERY_OPTIONS,
+  at: "object",
+  key: "other",
+  keyRetention: "other",
+  mergeKey: "other",
+  mergeUntil: "other",
+  onDuplicate: "other",
+};
+
+/** @internal */
+export const ENQUEUE_OPTIONS: KnownOptions<EnqueueOptions> = { ...JOB_OPTIONS, ...CALL_OPTIONS };
+
 /** A new job in the JSON of the API. */
 export function newJob(payload: unknown, options: JobOptions): Body {
   const { delay, at, mergeKey, mergeUntil = "started", onDuplicate } = options;
@@ -80,6 +109,14 @@ export function newJob(payload: unknown, options: JobOptions): Body {
   const text = isRaw ? payload : JSON.stringify(payload);
   if (text === undefined) throw new InvalidError("payload: give text, bytes, or a value for JSON");
   if (Number.isNaN(at?.getTime())) throw new InvalidError("at: this is not a valid date");
+
+  refuseMissing(options, "group");
+  if (mergeKey === undefined && options.mergeUntil !== undefined) {
+    throw new InvalidError("mergeUntil: it has no effect without `mergeKey`");
+  }
+  if (mergeKey === undefined && !("key" in options) && onDuplicate !== undefined) {
+    throw new InvalidError("onDuplicate: no job is a duplicate without `key` or `mergeKey`");
+  }
 
   return {
     ...content("payload", text),

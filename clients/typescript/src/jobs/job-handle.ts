@@ -1,7 +1,8 @@
 // A job as other processes see it: they can read its state and result, cancel it, and wake it.
 
 import { canonicalJson } from "../once/results.js";
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { type KnownOptions, optionsOf } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls, type SendOptions } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
 import { type Wait, waitMillis } from "../transport/duration.js";
 import {
@@ -31,6 +32,8 @@ export interface ResultOptions extends CallOptions {
   wait?: Wait | undefined;
 }
 
+const RESULT_OPTIONS: KnownOptions<ResultOptions> = { ...CALL_OPTIONS, wait: "other" };
+
 /**
  * What has become of a value. Only `stored` changes anything.
  * - `repeat`: the job already has this value under this name.
@@ -57,7 +60,8 @@ export class JobHandle {
   }
 
   /** Reads the job. If only its key is still kept, only its names and its state are set. */
-  async status(options?: CallOptions): Promise<JobStatus> {
+  async status(...rest: [options?: CallOptions]): Promise<JobStatus> {
+    const options = optionsOf("status", rest, CALL_OPTIONS);
     try {
       return statusOf(await named("status", this.#get({}, options)));
     } catch (error) {
@@ -74,7 +78,8 @@ export class JobHandle {
    * - a `NotRetainedError`, if it is done, but its result was not stored or is no longer stored.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
-  async result<T = any>({ wait, signal }: ResultOptions = {}): Promise<T> {
+  async result<T = any>(...rest: [options?: ResultOptions]): Promise<T> {
+    const { wait, signal } = optionsOf("result", rest, RESULT_OPTIONS);
     const { timeoutMs, closed } = this.#calls;
     const until = bootTime() + waitMillis(wait);
 
@@ -97,7 +102,8 @@ export class JobHandle {
    * Cancels the job, and returns its state after this call. `leased` means that its worker is asked
    * to stop, and `done` that it is too late. A waiting job ends without running its handler again.
    */
-  async cancel(reason = "", options?: CallOptions): Promise<JobState> {
+  async cancel(reason = "", ...rest: [options?: CallOptions]): Promise<JobState> {
+    const options = optionsOf("cancel", rest, CALL_OPTIONS);
     try {
       const cancelling = this.#change<{ state: JobState }>("/v1/queues:cancel", { reason }, options);
       return (await named("cancel", cancelling)).state;
@@ -108,7 +114,8 @@ export class JobHandle {
   }
 
   /** Ends the job's delay, backoff, snooze or sleep, but not a wait. Returns whether it had one. */
-  async runNow(options?: CallOptions): Promise<boolean> {
+  async runNow(...rest: [options?: CallOptions]): Promise<boolean> {
+    const options = optionsOf("runNow", rest, CALL_OPTIONS);
     try {
       const waking = this.#change<{ woken: boolean }>("/v1/jobs:run-now", {}, options);
       return (await named("runNow", waking)).woken;
@@ -124,13 +131,14 @@ export class JobHandle {
    * Throws a `NotRetainedError` if the job has ended, and only its key is still kept.
    * Waits are a preview.
    */
-  async send(name: string, value: unknown = true, options?: CallOptions): Promise<SendOutcome> {
+  async send(name: string, value: unknown = true, ...rest: [options?: CallOptions]): Promise<SendOutcome> {
+    const options = optionsOf("send", rest, CALL_OPTIONS);
     const body = { name, value: encodeValue(value) };
     const sending = this.#change<{ outcome: SendOutcome }>("/v1/jobs:send", body, options);
     return (await named("send", sending)).outcome;
   }
 
-  async #readResult<T>(body: Body, options: CallOptions): Promise<T> {
+  async #readResult<T>(body: Body, options: SendOptions): Promise<T> {
     try {
       return resultOf(await named("result", this.#get(body, options))) as T;
     } catch (error) {
@@ -140,7 +148,7 @@ export class JobHandle {
     }
   }
 
-  async #get(body: Body, options?: CallOptions): Promise<StoredJob> {
+  async #get(body: Body, options?: SendOptions): Promise<StoredJob> {
     const read = (name: JobName) => this.#calls.read<{ job: StoredJob }>("/v1/jobs:get", { ...name, ...body }, options);
     return (await this.#callByName(read, options)).job;
   }

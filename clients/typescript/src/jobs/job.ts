@@ -250,16 +250,16 @@ export class Job {
    * - follows a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
-  wait<T = any>(name: string, timeout: Duration | 0): Promise<T | undefined> {
-    return this.steps.startWait("wait", name, timeout) as Promise<T | undefined>;
+  wait<T = any>(name: string, timeout: Duration | 0, ...surplus: []): Promise<T | undefined> {
+    return this.steps.startWait("wait", name, timeout, surplus) as Promise<T | undefined>;
   }
 
   /**
    * Like `wait`, but accepts no value. The time counts from the job's first call with this name,
    * and a negative one counts as 0. `JobHandle.runNow` ends it early. It is a preview too.
    */
-  sleep(name: string, duration: Duration | 0): Promise<void> {
-    return this.steps.startWait("sleep", name, duration) as Promise<void>;
+  sleep(name: string, duration: Duration | 0, ...surplus: []): Promise<void> {
+    return this.steps.startWait("sleep", name, duration, surplus) as Promise<void>;
   }
 
   /** @internal */

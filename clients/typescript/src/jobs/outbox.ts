@@ -5,18 +5,18 @@
 
 import { isUtf8 } from "node:buffer";
 
+import { type KnownOptions, optionsOf } from "../transport/arguments.js";
 import type { Body } from "../transport/calls.js";
 import { currentScope } from "../transport/context.js";
 import { InvalidError } from "../transport/errors.js";
 import { messagingSpan, traceFields } from "../transport/tracing.js";
-import { type JobOptions, newJob } from "./enqueue.js";
+import { DELIVERY_OPTIONS, type JobOptions, newJob } from "./enqueue.js";
 import { OUTBOX_CALL } from "./work-scope.js";
 
 const QUEUE_BYTES_MAX = 255;
 const PAYLOAD_BYTES_MAX = 256 * 1024;
 /** How long a key must catch a row that the relay sends again. */
 const KEY_RETENTION_MIN_MS = 7 * 86_400_000;
-const UNSUPPORTED_OPTIONS = ["mergeKey", "mergeUntil", "onDuplicate"] as const;
 /** The fields of the column `options`. The relay refuses a row with any other field. */
 const OPTION_FIELDS = [
   "priority",
@@ -37,6 +37,13 @@ const OPTION_FIELDS = [
  * ahead, `expireAfter` counts from that time, and `keyRetention` must be at least 7 days.
  */
 export type OutboxOptions = Omit<JobOptions, "mergeKey" | "mergeUntil" | "onDuplicate">;
+
+const OUTBOX_OPTIONS: KnownOptions<OutboxOptions> = {
+  ...DELIVERY_OPTIONS,
+  at: "object",
+  key: "other",
+  keyRetention: "other",
+};
 
 /** A client of node-postgres 8.21 or later, such as the result of `pool.connect()`, but no pool. */
 export interface PostgresClient {
@@ -79,8 +86,9 @@ export async function addToOutbox(
   tx: PostgresClient | OutboxWriter,
   queue: string,
   payload: unknown,
-  options: OutboxOptions = {},
+  ...rest: [options?: OutboxOptions]
 ): Promise<void> {
+  const options = optionsOf("addToOutbox", rest, OUTBOX_OPTIONS);
   const writer = writerOf(tx);
   const job = newJob(payload, options);
   checkQueue(queue);
@@ -135,10 +143,6 @@ function checkQueue(queue: string): void {
 }
 
 function checkOptions(options: JobOptions, job: Body): void {
-  const unsupported = UNSUPPORTED_OPTIONS.find((name) => options[name] !== undefined);
-  if (unsupported) {
-    throw new InvalidError(`${unsupported}: the outbox cannot use it, because a row may be sent twice. Use \`key\``);
-  }
   if (typeof job.key_retention_ms === "number" && job.key_retention_ms < KEY_RETENTION_MIN_MS) {
     throw new InvalidError("keyRetention: the outbox needs at least 7 days, because a row may be sent twice");
   }

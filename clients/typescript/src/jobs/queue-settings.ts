@@ -1,6 +1,7 @@
 // The settings of a queue, which apply to all its workers.
 
-import type { Body } from "../transport/calls.js";
+import type { KnownOptions } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions } from "../transport/calls.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 
 /** The settings for `configureQueue`. Those that are left out stay the same. */
@@ -39,9 +40,27 @@ export interface QueueSettings {
   paused?: boolean | undefined;
 }
 
+/** @internal */
+export const QUEUE_OPTIONS: KnownOptions<QueueSettings & CallOptions> = {
+  ...CALL_OPTIONS,
+  rateLimit: "other",
+  ratePeriod: "other",
+  inFlight: "other",
+  tenantInFlight: "other",
+  maxAttempts: "other",
+  backoffFirst: "other",
+  backoffMax: "other",
+  visibility: "other",
+  retention: "other",
+  doneMax: "other",
+  deadBlocksGroup: "boolean",
+  cleanup: "other",
+  paused: "boolean",
+};
+
 const DURATIONS = ["ratePeriod", "backoffFirst", "backoffMax", "visibility", "retention"];
 
-/** The settings in the JSON of the API. A misspelled one is passed on, so the server refuses it. */
+/** The settings in the JSON of the API. */
 export function wireSettings(settings: QueueSettings): Body {
   const fields = Object.entries(settings).map(([name, value]) => {
     if (name === "cleanup" && value === null) return [name, ""];

@@ -1,9 +1,10 @@
 // Schedules: the cluster enqueues a job at each tick of a calendar.
 
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { type KnownOptions, optionsOf } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { NotFoundError } from "../transport/errors.js";
-import { type EnqueueOptions, newJob } from "./enqueue.js";
+import { DELIVERY_OPTIONS, type EnqueueOptions, newJob } from "./enqueue.js";
 
 /** The options of a schedule and of its jobs. */
 export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "key" | "keyRetention" | "onDuplicate"> {
@@ -14,6 +15,16 @@ export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "key" | "ke
   /** Skips a tick that is later than this: at most a day. By default, it runs however late. */
   grace?: Duration | undefined;
 }
+
+const SCHEDULE_OPTIONS: KnownOptions<ScheduleOptions> = {
+  ...DELIVERY_OPTIONS,
+  ...CALL_OPTIONS,
+  mergeKey: "other",
+  mergeUntil: "other",
+  timeZone: "other",
+  noOverlap: "boolean",
+  grace: "other",
+};
 
 /** The state of a schedule. */
 export interface ScheduleInfo {
@@ -51,7 +62,8 @@ export class Schedule {
    * `calendar` is a cron expression such as `0 3 * * MON-FRI`, or `@daily` or `@every 90s`. A
    * malformed one throws a `RefusedError`. `queue` and `payload` are as for `enqueue`.
    */
-  async put(calendar: string, queue: string, payload: unknown, options: ScheduleOptions = {}): Promise<void> {
+  async put(calendar: string, queue: string, payload: unknown, ...rest: [options?: ScheduleOptions]): Promise<void> {
+    const options = optionsOf("put", rest, SCHEDULE_OPTIONS);
     const { timeZone: time_zone, noOverlap: no_overlap } = options;
     const grace_ms = millisOr(options.grace, "grace");
     const job = newJob(payload, options);
@@ -59,7 +71,8 @@ export class Schedule {
   }
 
   /** Reads the schedule; `undefined` if it does not exist. */
-  async get(options?: CallOptions): Promise<ScheduleInfo | undefined> {
+  async get(...rest: [options?: CallOptions]): Promise<ScheduleInfo | undefined> {
+    const options = optionsOf("get", rest, CALL_OPTIONS);
     type Got = { schedule: Omit<ScheduleInfo, "timeZone" | "next"> & { time_zone: string; next_unix_ms: string[] } };
     try {
       const { schedule } = await this.#calls.active.read<Got>("/v1/schedules:get", { name: this.name }, options);
@@ -72,12 +85,14 @@ export class Schedule {
   }
 
   /** Skips all ticks until `resume`. Throws a `NotFoundError` if the schedule does not exist. */
-  async pause(options?: CallOptions): Promise<void> {
+  async pause(...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("pause", rest, CALL_OPTIONS);
     await this.#change("pause", options);
   }
 
   /** Continues from now. Throws a `NotFoundError` if the schedule does not exist. */
-  async resume(options?: CallOptions): Promise<void> {
+  async resume(...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("resume", rest, CALL_OPTIONS);
     await this.#change("resume", options);
   }
 
@@ -85,12 +100,14 @@ export class Schedule {
    * Enqueues the job now, even during a pause, and returns its id. With `noOverlap`, that may be an
    * unfinished earlier job. Throws a `NotFoundError` if the schedule does not exist.
    */
-  async run(options?: CallOptions): Promise<string> {
+  async run(...rest: [options?: CallOptions]): Promise<string> {
+    const options = optionsOf("run", rest, CALL_OPTIONS);
     return (await this.#change<{ job: { id: string } }>("run", options)).job.id;
   }
 
   /** Deletes the schedule, but not its jobs. Succeeds even if it does not exist. */
-  async delete(options?: CallOptions): Promise<void> {
+  async delete(...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("delete", rest, CALL_OPTIONS);
     await this.#change("delete", options);
   }
 

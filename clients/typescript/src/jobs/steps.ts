@@ -13,7 +13,7 @@ import { type WorkOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { jsonOrText } from "../once/results.js";
 import type { Settlement, UnknownAttempt } from "../once/settle.js";
-import { required, type Rest, split } from "../transport/arguments.js";
+import { type KnownOptions, refuseSurplus, required, type Rest, split } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
 import { currentScope, withContext } from "../transport/context.js";
@@ -34,6 +34,13 @@ export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" |
   /** As for `once`. After `done` without a `result`, the step returns a placeholder. */
   settle?: ((attempt: UnknownAttempt) => StepSettlement<T> | Promise<StepSettlement<T>>) | undefined;
 }
+
+const STEP_OPTIONS: KnownOptions<StepOptions> = {
+  onUnknown: "other",
+  failsWith: "other",
+  ttl: "other",
+  settle: "function",
+};
 
 type StepSettlement<T> = Settlement<T> | { outcome: "done"; result?: never };
 
@@ -109,9 +116,11 @@ export class Steps {
     return promise;
   }
 
-  startWait(kind: WaitKind, name: string, duration: Duration | 0): Promise<unknown> {
+  startWait(kind: WaitKind, name: string, duration: Duration | 0, surplus: unknown[]): Promise<unknown> {
     const call: HandlerCall = { kind, name };
-    const promise = new StepPromise((resolve) => resolve(this.#wait(call, () => waitFields(kind, name, duration))));
+    const promise = new StepPromise((resolve) =>
+      resolve(this.#wait(call, () => waitFields(kind, name, duration, surplus))),
+    );
     call.promise = promise;
     return promise;
   }
@@ -188,8 +197,8 @@ export class Steps {
   /** Runs a step as a `once` of the job, unless the job must stop or be handed over. */
   async #runOrReplay<T>(call: HandlerCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
     const { name } = call;
-    const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
     this.#attempt.claimName(call);
+    const [{ onUnknown, failsWith, settle, ttl }, work] = this.#splitOrEnd(call, rest);
 
     // A job is handed over only between steps, and when no `once` is running.
     const job = this.#job;
@@ -227,6 +236,15 @@ export class Steps {
       throw error;
     } finally {
       this.#attempt.noteStepDuration(bootTime() - start);
+    }
+  }
+
+  /** Every later attempt would pass the same arguments, so a wrong one makes the job dead. */
+  #splitOrEnd<T>(call: HandlerCall, rest: Rest<StepOptions<T>, Attempt, T>) {
+    try {
+      return split<StepOptions<T>, Attempt, T>("step", rest, STEP_OPTIONS);
+    } catch (error) {
+      throw this.#attempt.endForMistake(call, error as Error);
     }
   }
 
@@ -325,7 +343,9 @@ export class Steps {
 }
 
 /** The fields of a wait. A duration that is computed from a past deadline counts as 0. */
-function waitFields(kind: WaitKind, name: string, duration: Duration | 0): Body {
+function waitFields(kind: WaitKind, name: string, duration: Duration | 0, surplus: unknown[]): Body {
+  refuseSurplus(kind, surplus, "give only a name and a duration");
+
   const isNegative = typeof duration === "object" && Object.values(duration).some((amount) => amount < 0);
   const timeout_ms = duration === 0 || isNegative ? 0 : millis(duration, kind === "wait" ? "timeout" : "sleep");
   return { name, timeout_ms, sleep: kind === "sleep" };

@@ -9,6 +9,7 @@
 // ignores its time limit, the worker abandons it and takes the next job.
 
 import type { ResultFields } from "../leases/renewal-thread.js";
+import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
 import { shellWord } from "../transport/commands.js";
@@ -71,6 +72,16 @@ export interface WorkerOptions {
    */
   onError?: ((error: unknown, job: Job) => unknown) | undefined;
 }
+
+/** @internal */
+export const WORKER_OPTIONS: KnownOptions<WorkerOptions> = {
+  signal: "object",
+  concurrency: "other",
+  visibility: "other",
+  jobTimeout: "other",
+  grace: "other",
+  onError: "function",
+};
 
 /** The number of jobs that a worker has handled. */
 export interface WorkStats {

@@ -13,6 +13,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
+import type { KnownOptions } from "../transport/arguments.js";
 import { type Calls, currentTest } from "../transport/calls.js";
 import { currentOwner, currentWork, outsideScope } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
@@ -30,7 +31,7 @@ import {
 import { alive, link, sleep } from "../transport/signals.js";
 import { findCause, withCauses } from "../transport/thrown.js";
 import { lock, type LockGuard, type LockOptions } from "./lock.js";
-import type { SessionOptions, WaitObserver } from "./session.js";
+import { SESSION_OPTIONS, type SessionOptions, type WaitObserver } from "./session.js";
 
 /** The options of `runAsLeader`. */
 export interface CampaignOptions extends SessionOptions, Pick<LockOptions, "value" | "priority"> {
@@ -42,6 +43,15 @@ export interface CampaignOptions extends SessionOptions, Pick<LockOptions, "valu
    */
   onStuck?: ((term: LockGuard) => unknown) | undefined;
 }
+
+/** @internal */
+export const CAMPAIGN_OPTIONS: KnownOptions<CampaignOptions> = {
+  ...SESSION_OPTIONS,
+  value: "other",
+  priority: "other",
+  signal: "object",
+  onStuck: "function",
+};
 
 type Work<T> = (term: LockGuard) => T | Promise<T>;
 type Outcome<T> = { result: T | undefined } | { error: unknown };
@@ -55,13 +65,6 @@ export const stuckLimit = { ticks: 30, tickMs: 1000 };
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [50, 1000];
 /** These refusals show a mistake in the program, unless a server has accepted the same campaign. */
 const MISTAKES = ["INVALID_CALL", "INVALID", "TOO_LARGE", "NOT_FOUND", "UNAUTHENTICATED", "DENIED"];
-/** The options of `leader` that a campaign refuses, and why. */
-const REFUSED_OPTIONS = {
-  wait: "it waits as long as it takes. Stop it with `signal`",
-  session: "each campaign has its own session",
-  shared: "there is only one leader",
-  permits: "there is only one leader",
-};
 const OUTAGE = "OUTAGE";
 const GIVEN_UP = Symbol("given up");
 
@@ -75,7 +78,7 @@ export async function runAsLeader<T>(
   work: Work<T>,
 ): Promise<T | undefined> {
   const election = `${calls.nameScope}/${name}`;
-  refuseMisuse(name, election, options);
+  refuseMisuse(name, election);
 
   const stop = new AbortController();
   const unlink = link(stop, options.signal, calls.closed);
@@ -89,15 +92,7 @@ export async function runAsLeader<T>(
   }
 }
 
-function refuseMisuse(name: string, election: string, options: CampaignOptions): void {
-  for (const [option, reason] of Object.entries(REFUSED_OPTIONS)) {
-    const isGiven = Reflect.get(options, option) !== undefined;
-    if (isGiven) throw new InvalidError(`${option}: runAsLeader has no such option, because ${reason}`);
-  }
-  if (options.onStuck !== undefined && typeof options.onStuck !== "function") {
-    throw new InvalidError("onStuck: give a function");
-  }
-
+function refuseMisuse(name: string, election: string): void {
   if (currentWork() || currentOwner()) {
     const hint = "call it when the program starts, or use `lock` here";
     throw new InvalidError(`runAsLeader cannot run inside a handler, a step, \`once\` or a protected request: ${hint}`);

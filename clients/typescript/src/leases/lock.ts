@@ -12,11 +12,20 @@
 
 import { randomInt } from "node:crypto";
 
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { checkOptions, type KnownOptions } from "../transport/arguments.js";
+import type { Body, Calls, SendOptions } from "../transport/calls.js";
 import { currentOwner, currentWork, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Wait, waitMillis } from "../transport/duration.js";
-import { FencedError, LostError, NotFoundError, RefusedError, SessionExpiredError, warn } from "../transport/errors.js";
+import {
+  FencedError,
+  InvalidError,
+  LostError,
+  NotFoundError,
+  RefusedError,
+  SessionExpiredError,
+  warn,
+} from "../transport/errors.js";
 import { alive, idle, link } from "../transport/signals.js";
 import { Span } from "../transport/tracing.js";
 import { RETRY_MAX_MS } from "../transport/tries.js";
@@ -27,6 +36,7 @@ import {
   type Owned,
   PROCESS,
   Session,
+  SESSION_OPTIONS,
   type SessionOptions,
   type WaitObserver,
 } from "./session.js";
@@ -54,6 +64,20 @@ export interface LockOptions extends SessionOptions {
   /** Acquires `take` permits of a lock that has `of` permits in total. */
   permits?: { take: number; of: number } | undefined;
 }
+
+/** @internal */
+export const LOCK_OPTIONS: KnownOptions<LockOptions> = {
+  ...SESSION_OPTIONS,
+  wait: "other",
+  value: "other",
+  priority: "other",
+  signal: "object",
+  session: "object",
+  shared: "boolean",
+  permits: "object",
+};
+
+const PERMITS: KnownOptions<LockOptions["permits"] & object> = { take: "other", of: "other" };
 
 /** The options of a lock, and one that only `leader` and `runAsLeader` set. */
 export interface AcquireOptions extends LockOptions {
@@ -273,6 +297,9 @@ export function lock(calls: Calls, name: string, options: AcquireOptions, observ
 }
 
 function modeOf({ permits, shared }: LockOptions): string {
+  checkOptions("permits", permits, PERMITS);
+  if (permits && shared) throw new InvalidError("shared: it cannot be combined with `permits`. Remove one of them");
+
   if (permits) return "PERMITS";
   return shared ? "SHARED" : "EXCLUSIVE";
 }
@@ -298,6 +325,10 @@ async function acquireLock(
     const acquire = { name, owner_id, session: created.session.id };
     return new LockGuard(calls, acquire, created.grant, created.session, options);
   }
+
+  const unused = Object.keys(SESSION_OPTIONS).find((option) => Reflect.get(options, option) !== undefined);
+  if (unused)
+    throw new InvalidError(`${unused}: the lock ends with its \`session\`, so give this option to the session`);
 
   // Wait until the lock is granted, the session is lost, or the caller gives up.
   const acquire = { ...fields, session: session.id };
@@ -368,7 +399,7 @@ interface ReleaseOptions {
   /** If the work was stopped, the release is tried only briefly. */
   isStopped?: boolean;
   /** Replaces the timeout of the client, unless the work was stopped. */
-  patience?: CallOptions;
+  patience?: SendOptions;
 }
 
 /**

@@ -20,6 +20,7 @@ import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
 import { basename } from "node:path";
 
+import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
 import { brand, shared } from "../transport/copies.js";
@@ -39,6 +40,9 @@ export interface SessionOptions {
   /** Further human-readable details about the holder. */
   metadata?: Record<string, string> | undefined;
 }
+
+/** @internal */
+export const SESSION_OPTIONS: KnownOptions<SessionOptions> = { ttl: "other", name: "other", metadata: "object" };
 
 interface Renewal {
   ttl_ms: string;

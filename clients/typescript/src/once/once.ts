@@ -7,6 +7,7 @@
 import { types } from "node:util";
 
 import { PROCESS } from "../leases/session.js";
+import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { currentScope } from "../transport/context.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
@@ -49,7 +50,8 @@ export interface OnceOptions<T = any> extends WorkOptions<T> {
 export interface WorkOptions<T = any> {
   /**
    * What the work is about, such as its amount: text, bytes, or a value for JSON. A call with the
-   * same key and another fingerprint throws a `MismatchError`. Default: none.
+   * same key and another fingerprint throws a `MismatchError`. Default: none. As a missing value
+   * would turn this check off, `undefined` and `null` are refused.
    */
   fingerprint?: unknown;
   /** How soon others notice that the process has died. Default: 15 s. */
@@ -89,6 +91,19 @@ export interface WorkOptions<T = any> {
   /** Ends the wait. */
   signal?: AbortSignal | undefined;
 }
+
+/** @internal */
+export const ONCE_OPTIONS: KnownOptions<OnceOptions> = {
+  scope: "other",
+  fingerprint: "other",
+  ttl: "other",
+  wait: "other",
+  onUnknown: "other",
+  failsWith: "other",
+  settle: "function",
+  retention: "other",
+  signal: "object",
+};
 
 /** The outcome of work that runs once. */
 export interface Once<T> {

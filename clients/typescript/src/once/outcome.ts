@@ -6,6 +6,7 @@
 // A refused connection or a 429 describes one call, and the work may have charged a card before it.
 // So they count only inside `retryableIfRefused`. `foreign-errors.ts` recognizes them.
 
+import { refuseSurplus } from "../transport/arguments.js";
 import { shared } from "../transport/copies.js";
 import { RetryableError, TenureError } from "../transport/errors.js";
 import { describeError, ERRORS_MAX, isError, isInstance } from "../transport/thrown.js";
@@ -24,7 +25,9 @@ const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() }
  * Turn off the library's own retries and redirects, because they hide earlier requests. For the
  * same reason, never retry this call inside the work.
  */
-export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>): Promise<T> {
+export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>, ...surplus: []): Promise<T> {
+  refuseSurplus("retryableIfRefused", surplus, "give only the function that makes the call");
+
   const run = nextRun();
   try {
     return await call();

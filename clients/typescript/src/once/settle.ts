@@ -7,6 +7,7 @@
 // A restore may have lost the record of any key. So for a period after it, the function is also
 // asked before new work, under the attempt that would do that work.
 
+import { checkOptions, type KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import {
   InvalidError,
@@ -53,6 +54,15 @@ export type Settlement<T> =
 /** A step may be done without a result. */
 type Finding = Settlement<unknown> | { outcome: "done"; result?: never };
 
+type FieldOf<Union> = Union extends unknown ? keyof Union : never;
+const FINDING_FIELDS: KnownOptions<Partial<Record<FieldOf<Finding>, unknown>>> = {
+  outcome: "other",
+  result: "other",
+  error: "other",
+  type: "other",
+  code: "other",
+};
+
 /** A user's `settle` function, and the conversion of its result for the API. */
 export interface SettleHook {
   ask(attempt: UnknownAttempt): Finding | Promise<Finding>;
@@ -75,12 +85,8 @@ const UNDECIDED_PAUSE_MS = 5000;
 
 /** Validates the options for unknown outcomes, and returns the API's `on_unknown`. */
 export function unknownPolicy(options: { onUnknown?: string | undefined; settle?: unknown }): string {
-  if ("onDeath" in options) throw new InvalidError("onDeath: this option is now called onUnknown");
   const policy = (options.onUnknown ?? "ask").toUpperCase();
-  if (options.settle === undefined) return policy;
-
-  if (typeof options.settle !== "function") throw new InvalidError("settle: give a function that checks the outcome");
-  if (policy === "ASK") return policy;
+  if (options.settle === undefined || policy === "ASK") return policy;
   throw new InvalidError('settle: it would never be called. Use it with onUnknown "ask", and without a profile');
 }
 
@@ -177,6 +183,8 @@ export async function decide(
 ): Promise<{ complete?: Body; fail?: Body; release?: true } | undefined> {
   try {
     const found = await alive(() => hook.ask(unknown));
+    if (found?.outcome) checkOptions("its answer", found, FINDING_FIELDS);
+
     if (found?.outcome === "done") return { complete: hook.encode(found) };
     if (found?.outcome === "failed") return { fail: hook.encodeFailure(found.error, found) };
     if (found?.outcome === "not-done") return { release: true };

@@ -9,7 +9,8 @@
 // Only a failed sync makes the follower stale, so an election or one member's restart logs nothing.
 // The loop never gives up, and never waits for the program's callback.
 
-import { type Body, type Calls, isDisruption } from "../transport/calls.js";
+import { type KnownOptions, optionsOf } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls, isDisruption } from "../transport/calls.js";
 import { outsideContext } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import {
@@ -33,6 +34,9 @@ export interface FollowOptions<T> {
    */
   onChange?: ((value: T) => unknown) | undefined;
 }
+
+/** @internal */
+export const FOLLOW_OPTIONS: KnownOptions<FollowOptions<unknown>> = { onChange: "function" };
 
 /** @internal Makes a call that only reads. */
 export type Read = <R>(path: string, body: Body) => Promise<R>;
@@ -115,7 +119,8 @@ export class Follower<T> implements Disposable {
    * changed since the previous call returned, or since the start, so a loop misses nothing. Throws
    * an `InvalidError` once the follower is closed, or the reason of `signal`.
    */
-  async changed({ signal }: { signal?: AbortSignal | undefined } = {}): Promise<T> {
+  async changed(...rest: [options?: CallOptions]): Promise<T> {
+    const { signal } = optionsOf("changed", rest, CALL_OPTIONS);
     if (!this.#isNewToWaiters) await alive(() => this.#nextWake(signal));
     signal?.throwIfAborted();
     this.#closed.signal.throwIfAborted();

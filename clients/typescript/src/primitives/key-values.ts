@@ -2,7 +2,8 @@
 
 import type { LockGuard } from "../leases/lock.js";
 import type { Session } from "../leases/session.js";
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import type { KnownOptions } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { CompactedError } from "../transport/errors.js";
 import { missingCondition } from "./conditions.js";
 
@@ -35,9 +36,18 @@ export interface Requirements {
 
 /** The options of `put`. */
 export interface PutOptions extends Requirements {
-  /** The key is deleted when this session ends. */
-  session?: Session | undefined;
+  /** The key is deleted when this session ends. `undefined` is refused. */
+  session?: Session;
 }
+
+/** @internal */
+export const DELETE_OPTIONS: KnownOptions<Requirements & CallOptions> = {
+  ...CALL_OPTIONS,
+  requireLock: "other",
+  ifRevision: "other",
+};
+/** @internal */
+export const PUT_OPTIONS: KnownOptions<PutOptions & CallOptions> = { ...DELETE_OPTIONS, session: "object" };
 
 /** A key in the JSON of the API. */
 export interface WireRecord {

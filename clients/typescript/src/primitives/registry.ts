@@ -4,11 +4,12 @@
 // another instance to try.
 
 import { PROCESS } from "../leases/session.js";
-import type { CallOptions, Calls } from "../transport/calls.js";
+import { type KnownOptions, optionsOf, refuseSurplus } from "../transport/arguments.js";
+import { CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { awakeTime } from "../transport/clock.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { idle } from "../transport/signals.js";
-import { Follower, type FollowOptions, type Read, type Source } from "./follower.js";
+import { FOLLOW_OPTIONS, Follower, type FollowOptions, type Read, type Source } from "./follower.js";
 import { type Health, Registration } from "./registration.js";
 
 /** What callers learn about an instance, and how soon they notice its death. */
@@ -24,6 +25,15 @@ export interface RegisterOptions extends CallOptions {
   /** How long `find` still returns it after this process has died: at least 1 s. Default: 15 s. */
   ttl?: Duration | undefined;
 }
+
+const REGISTER_OPTIONS: KnownOptions<RegisterOptions> = {
+  ...CALL_OPTIONS,
+  instance: "other",
+  tags: "array",
+  meta: "object",
+  weight: "other",
+  ttl: "other",
+};
 
 /** One instance of a service. */
 export interface ServiceInstance {
@@ -52,6 +62,8 @@ interface Filter {
   tags?: readonly string[] | undefined;
 }
 
+const FILTER: KnownOptions<Filter> = { tags: "array" };
+
 /** How long after an outage a follower distrusts an empty list, and how often it reads it again. */
 const [RETURN_MS, RETURN_CHECK_MS] = [5000, 250];
 
@@ -71,7 +83,13 @@ export class Registry {
    * If a long outage, a restore or an operator removes the instance, it is registered again. If
    * another process replaces it, a process warning says so, and it returns when that process ends.
    */
-  async register(service: string, address: string, port: number, options: RegisterOptions = {}): Promise<Registration> {
+  async register(
+    service: string,
+    address: string,
+    port: number,
+    ...rest: [options?: RegisterOptions]
+  ): Promise<Registration> {
+    const options = optionsOf("register", rest, REGISTER_OPTIONS);
     const { instance = `${address}:${port}`, tags, meta, weight } = options;
     const ttl_ms = millisOr(options.ttl, "ttl", 15_000);
     const body = { service, instance, address, port, tags, meta, weight, host: PROCESS.host, check: { ttl_ms } };
@@ -82,7 +100,8 @@ export class Registry {
    * Returns the instances of a service that accept callers and have all of `tags`, sorted by id. An
    * unknown service has none. This fails in an outage, so a long-running caller should `follow`.
    */
-  find(service: string, options: Filter & CallOptions = {}): Promise<ServiceInstance[]> {
+  async find(service: string, ...rest: [options?: Filter & CallOptions]): Promise<ServiceInstance[]> {
+    const options = optionsOf("find", rest, { ...FILTER, ...CALL_OPTIONS });
     return readInstances((path, body) => this.#calls.active.read(path, body, options), service, options);
   }
 
@@ -90,16 +109,18 @@ export class Registry {
    * Follows what `find` returns, and keeps the last list during an outage. Throws if the first read
    * fails.
    */
-  follow(
+  async follow(
     service: string,
-    options: Filter & FollowOptions<readonly ServiceInstance[]> = {},
+    ...rest: [options?: Filter & FollowOptions<readonly ServiceInstance[]>]
   ): Promise<Follower<readonly ServiceInstance[]>> {
+    const options = optionsOf("follow", rest, { ...FILTER, ...FOLLOW_OPTIONS });
     return new Follower(this.#calls.active, new ServiceSource(service, options), options).start();
   }
 }
 
 /** Picks a random instance by weight. Returns `undefined` if none has a weight above 0. */
-export function pickInstance(instances: readonly ServiceInstance[]): ServiceInstance | undefined {
+export function pickInstance(instances: readonly ServiceInstance[], ...surplus: []): ServiceInstance | undefined {
+  refuseSurplus("pickInstance", surplus, "give `tags` to `find` or `follow`");
   const total = instances.reduce((sum, { weight }) => sum + weight, 0);
 
   let rest = Math.floor(Math.random() * total);

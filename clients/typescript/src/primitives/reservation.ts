@@ -5,7 +5,8 @@
 
 import { Lease, refuseIfAbandoned, renewIfLate } from "../leases/lease.js";
 import { type Id, idText } from "../once/keys.js";
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { type KnownOptions, optionsOf } from "../transport/arguments.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
 import { currentOwner, currentScope, outsideScope, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
@@ -42,6 +43,17 @@ export interface ReserveOptions extends CallOptions {
   /** How long a confirmed key stays used: at least a minute, or `Infinity`. Default: 7 days. */
   keyRetention?: Duration | number | undefined;
 }
+
+/** @internal */
+export const RESERVE_OPTIONS: KnownOptions<ReserveOptions> = {
+  ...CALL_OPTIONS,
+  quantity: "other",
+  ttl: "other",
+  renew: "boolean",
+  wait: "other",
+  key: "other",
+  keyRetention: "other",
+};
 
 const TTL_MS = 60_000;
 /** Servers do not allow longer waits without a session. */
@@ -126,7 +138,8 @@ export class Reservation {
    * it retries until a server responds, or throws an `UnknownError` if the process is stopping.
    * `signal` only ends the wait for the response.
    */
-  async confirm({ signal }: CallOptions = {}): Promise<void> {
+  async confirm(...rest: [options?: CallOptions]): Promise<void> {
+    const { signal } = optionsOf("confirm", rest, CALL_OPTIONS);
     if (this.confirmed) return;
     currentScope()?.refuseIfEnded();
 
@@ -161,14 +174,15 @@ export class Reservation {
   }
 
   /** Returns the units to the pool. Does nothing after `confirm`, even if that has failed. */
-  async cancel(options?: CallOptions): Promise<void> {
+  async cancel(...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("cancel", rest, CALL_OPTIONS);
     if (this.confirmed) return;
     this.#state = "cancelled";
     if (this.#confirmation) return;
 
     this.#owner?.noteRelease(this);
     this.#lease.end("it was cancelled");
-    if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
+    if (options.signal) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
     else await this.#calls.release("/v1/reservations:cancel", this.#hold);
   }
 
@@ -176,7 +190,8 @@ export class Reservation {
    * Returns confirmed units to the pool, once for each key, or cancels an unconfirmed reservation.
    * Throws an `InvalidError` without a `key`. In an outage, it retries like `confirm`.
    */
-  async giveBack(options?: CallOptions): Promise<void> {
+  async giveBack(...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("giveBack", rest, CALL_OPTIONS);
     const key = this.#requireKey("giveBack");
     try {
       // An interrupted confirmation may still arrive, so find out how it ends.
@@ -187,11 +202,12 @@ export class Reservation {
     if (!this.confirmed) return this.cancel(options);
 
     const body = { name: this.#hold.pool, quantity: this.quantity, key };
-    await waitFor(this.#calls.deliverEventually("/v1/pools:return", body), options?.signal);
+    await waitFor(this.#calls.deliverEventually("/v1/pools:return", body), options.signal);
   }
 
   /** Extends the reservation to `ttl` from now. Does nothing if it is confirmed. */
-  async extend(ttl: Duration, options?: CallOptions): Promise<void> {
+  async extend(ttl: Duration, ...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("extend", rest, CALL_OPTIONS);
     if (this.confirmed) return;
     refuseIfAbandoned();
 

@@ -10,12 +10,13 @@
 import { types } from "node:util";
 
 import { PROCESS } from "../leases/session.js";
+import type { KnownOptions } from "../transport/arguments.js";
 import type { Calls } from "../transport/calls.js";
 import { tenureCommand } from "../transport/commands.js";
 import { brand } from "../transport/copies.js";
 import { InvalidError, log, NotFoundError, warn } from "../transport/errors.js";
 import { messageOf } from "../transport/thrown.js";
-import { Follower, type FollowOptions, isOutage, type Read, type Source } from "./follower.js";
+import { FOLLOW_OPTIONS, Follower, type FollowOptions, isOutage, type Read, type Source } from "./follower.js";
 import { readLastKnown, type Version, writeLastKnown } from "./settings-file.js";
 import { parseLike } from "./settings-parse.js";
 
@@ -40,6 +41,16 @@ export interface SettingsOptions<T> extends FollowOptions<T> {
   /** The labels of this process, for roll-outs that select by label. */
   labels?: Record<string, string> | undefined;
 }
+
+/** @internal */
+export const SETTINGS_OPTIONS: KnownOptions<SettingsOptions<unknown>> = {
+  ...FOLLOW_OPTIONS,
+  default: "other",
+  file: "other",
+  parse: "function",
+  instance: "other",
+  labels: "object",
+};
 
 /** A version in the JSON of the API. */
 interface PublishedVersion extends Version {

@@ -1,11 +1,11 @@
 // Several changes in one step, or none.
 
-import { type JobOptions, newJob } from "../jobs/enqueue.js";
+import { JOB_OPTIONS, type JobOptions, newJob } from "../jobs/enqueue.js";
 import { Job } from "../jobs/job.js";
 import type { LockGuard } from "../leases/lock.js";
 import { type IdempotencyKey, withCheckedKeys } from "../once/keys.js";
 import { isPlainObject } from "../once/results.js";
-import { content } from "../transport/arguments.js";
+import { checkOptions, content, type KnownOptions } from "../transport/arguments.js";
 import type { Body } from "../transport/calls.js";
 import { traceFields } from "../transport/tracing.js";
 import { refuseMissingConditions } from "./conditions.js";
@@ -93,6 +93,10 @@ export interface Transaction {
   else?: readonly Change[] | undefined;
 }
 
+const TRANSACTION_FIELDS: KnownOptions<Transaction> = { require: "array", if: "array", then: "array", else: "array" };
+/** The server refuses unknown fields in all other changes, which reach it unconverted. */
+const ENQUEUE_FIELDS: KnownOptions<Required<Change>["enqueue"]> = { ...JOB_OPTIONS, queue: "other", payload: "other" };
+
 /** What a transaction has done. */
 export interface TransactionResult {
   /** Whether `then` happened. */
@@ -104,6 +108,7 @@ export interface TransactionResult {
 }
 
 export function wire(transaction: Transaction): Body {
+  checkOptions("transaction", transaction, TRANSACTION_FIELDS);
   refuseMissingConditions(transaction);
 
   const { require = [], if: compares = [], then = [], else: otherwise = [] } = transaction;
@@ -113,6 +118,8 @@ export function wire(transaction: Transaction): Body {
 }
 
 function wireChange({ enqueue, ack, ...change }: Change): Body {
+  checkOptions("enqueue", enqueue, ENQUEUE_FIELDS);
+
   const { put, once, txn } = change;
   const body: Body = change;
   if (enqueue) body.job_enqueue = { queue: enqueue.queue, jobs: [newJob(enqueue.payload, enqueue)] };

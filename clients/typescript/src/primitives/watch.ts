@@ -4,6 +4,7 @@
 // returned, at any server. It polls only while its reader waits, so a slow reader uses no memory,
 // but can fall behind the history that servers keep.
 
+import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { outsideWork } from "../transport/context.js";
 import { InvalidError, isTemporary, warn } from "../transport/errors.js";
@@ -23,6 +24,13 @@ export interface WatchOptions {
   /** Closes the watch when it is aborted. */
   signal?: AbortSignal | undefined;
 }
+
+/** @internal */
+export const WATCH_OPTIONS: KnownOptions<WatchOptions> = {
+  existing: "boolean",
+  fromRevision: "other",
+  signal: "object",
+};
 
 /** One change of one key. After a deletion, the value is empty. */
 export interface WatchEvent extends Entry {

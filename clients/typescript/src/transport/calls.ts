@@ -7,6 +7,7 @@
 //
 // A caller that repeats a failed call makes a new request with a new id.
 
+import type { KnownOptions } from "./arguments.js";
 import { Backlog } from "./backlog.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import {
@@ -51,6 +52,17 @@ export interface ClientOptions {
   /** Default: the files `TENURE_CACERT`, `TENURE_CERT` and `TENURE_CERT_KEY`. */
   tls?: TlsOptions | undefined;
 }
+
+/** @internal */
+export const CLIENT_OPTIONS: KnownOptions<ClientOptions> = {
+  endpoints: "other",
+  timeout: "other",
+  namespace: "other",
+  user: "other",
+  password: "other",
+  token: "other",
+  tls: "object",
+};
 
 /** The most time that the first DNS lookup adds to the default timeout. */
 const LOOKUP_MAX_MS = 30_000;
@@ -111,11 +123,16 @@ export interface CallOptions {
    * When this signal is aborted, the call throws the signal's reason. A change may still happen.
    */
   signal?: AbortSignal | undefined;
-  /**
-   * @internal How long the call may take with all its tries. Default: the `timeout` of the client.
-   */
+}
+
+/** @internal */
+export const CALL_OPTIONS: KnownOptions<CallOptions> = { signal: "object" };
+
+/** The options of a call that only the client itself sets. */
+export interface SendOptions extends CallOptions {
+  /** How long the call may take with all its tries. Default: the `timeout` of the client. */
   timeoutMs?: number | undefined;
-  /** @internal With `false`, each server is tried only once. */
+  /** With `false`, each server is tried only once. */
   retry?: boolean | undefined;
 }
 
@@ -313,7 +330,7 @@ export class Calls {
   }
 
   /** Makes a call that only reads. */
-  read<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
+  read<T>(path: string, body: Body, options: SendOptions = {}): Promise<T> {
     return this.#run(path, body, this.#plan(false, path, body, options));
   }
 
@@ -327,7 +344,7 @@ export class Calls {
   }
 
   /** Makes a call that changes something. The change happens at most once. */
-  async change<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
+  async change<T>(path: string, body: Body, options: SendOptions = {}): Promise<T> {
     const id = waitMs(path, body) > 0 ? this.waitId() : this.changeId();
     try {
       // Use `Object.assign`, because adding a field after a spread takes twice as long.
@@ -387,7 +404,7 @@ export class Calls {
   }
 
   /** Makes a change that already has an id, or that may happen twice. */
-  repeat<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
+  repeat<T>(path: string, body: Body, options: SendOptions = {}): Promise<T> {
     return this.#run(path, withParentJob(path, body), this.#plan(true, path, body, options));
   }
 
@@ -514,7 +531,7 @@ export class Calls {
   }
 
   /** Plans the deadline and the tries of a call. Any wait in `body` is added to the timeout. */
-  #plan(changes: boolean, path: string, body: Body, { signal, retry, timeoutMs }: CallOptions): Plan {
+  #plan(changes: boolean, path: string, body: Body, { signal, retry, timeoutMs }: SendOptions): Plan {
     const until = notAfterNow() + (timeoutMs ?? this.timeoutMs);
     // Leave time for three tries, so that one unresponsive server does not use up the timeout.
     const plan: Plan = { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };

@@ -20,6 +20,7 @@ import https from "node:https";
 import net from "node:net";
 import tls from "node:tls";
 
+import type { KnownOptions } from "./arguments.js";
 import { InvalidError } from "./errors.js";
 import { Host } from "./hosts.js";
 import type { Login } from "./login.js";
@@ -70,6 +71,9 @@ export interface TlsOptions {
   /** The private key of `cert`. Default: read from `cert`. */
   key?: string | undefined;
 }
+
+/** @internal */
+export const TLS_OPTIONS: KnownOptions<TlsOptions> = { ca: "other", cert: "other", key: "other" };
 
 /** How to reach a server without this module: the options of an HTTP request. */
 export interface Target {

@@ -5,10 +5,16 @@
 // `UnknownError`: it was sent, but no response came. Then read the state before you repeat the
 // call, because that would be a new request.
 
+import { checkOptions, type KnownOptions } from "./arguments.js";
 import { brand } from "./copies.js";
 import { type Duration, millis } from "./duration.js";
 
 const DELAY_MAX_MS = 366 * 86_400_000;
+
+type RetryOptions = ErrorOptions & { delay?: Duration | undefined };
+
+const ERROR_OPTIONS: KnownOptions<ErrorOptions> = { cause: "other" };
+const RETRY_OPTIONS: KnownOptions<RetryOptions> = { ...ERROR_OPTIONS, delay: "other" };
 
 /** The base class of all errors of this package. */
 export class TenureError extends Error {
@@ -66,18 +72,17 @@ export class RetryableError extends TenureError {
   readonly delayMs: number | undefined;
 
   /** `delay` is the pause before the next attempt. If missing or invalid, the queue decides. */
-  constructor(message: string, options?: ErrorOptions & { delay?: Duration | undefined }) {
+  constructor(message: string, options?: RetryOptions) {
     super("RETRYABLE", message, options);
-    this.delayMs = delayMillis(options?.delay);
+    this.delayMs = delayMillis(options);
   }
 }
 
 /** Never throws, because another error would turn "nothing was done" into an unknown outcome. */
-function delayMillis(delay: Duration | undefined): number | undefined {
-  if (delay === undefined) return undefined;
-
+function delayMillis(options: RetryOptions | undefined): number | undefined {
   try {
-    return Math.min(millis(delay, "delay"), DELAY_MAX_MS);
+    checkOptions("RetryableError", options, RETRY_OPTIONS);
+    return options?.delay === undefined ? undefined : Math.min(millis(options.delay, "delay"), DELAY_MAX_MS);
   } catch (error) {
     log("an invalid delay is replaced by the default pause:", error);
     return undefined;
@@ -92,6 +97,9 @@ function delayMillis(delay: Duration | undefined): number | undefined {
  */
 export class Reject extends Error {
   constructor(reason: string | Error, options?: ErrorOptions) {
+    // Without its cause, a timeout would count as a declared failure.
+    checkOptions("Reject", options, ERROR_OPTIONS);
+
     const isWrapper = typeof reason === "object";
     super(isWrapper ? reason.message : reason, isWrapper ? { cause: reason } : options);
     this.name = "Reject";

@@ -18,6 +18,7 @@ import { BegunWork } from "../once/begun-work.js";
 import { Attempt, ATTEMPT_TTL_MS, begin, type Replay } from "../once/record.js";
 import { headerOf } from "../once/results.js";
 import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
+import { checkOptions, type KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
 import { type OutageLimit, outsideWork } from "../transport/context.js";
@@ -117,6 +118,23 @@ export interface IdempotentOptions<Request = any> {
   settle?: ((attempt: UnknownAttempt, request: Request) => Settled | Promise<Settled>) | undefined;
 }
 
+/** @internal */
+export const IDEMPOTENT_OPTIONS: KnownOptions<IdempotentOptions> = {
+  caller: "function",
+  profile: "other",
+  service: "other",
+  key: "other",
+  required: "boolean",
+  ignoreKey: "function",
+  maxBody: "other",
+  retention: "other",
+  keyRetention: "other",
+  wait: "other",
+  ttl: "other",
+  onUnknown: "other",
+  settle: "function",
+};
+
 type Settled = Settlement<SettledResponse>;
 
 /** The response that retries get after `settle` has found that the work was done. */
@@ -128,6 +146,8 @@ export interface SettledResponse {
   /** Anything other than text or bytes is sent as JSON. */
   body?: unknown;
 }
+
+const RESPONSE_FIELDS: KnownOptions<SettledResponse> = { status: "other", headers: "object", body: "other" };
 
 /** For Express, Connect and `node:http`, and as `preHandler` for Fastify. */
 export type Middleware<Request = any> = (request: Request, response: any, next: (error?: any) => void) => void;
@@ -450,6 +470,7 @@ function encodeResponse(result: SettledResponse, owner: string | undefined): Bod
   if (!Number.isInteger(status) || status < 200 || status > 599) {
     throw new InvalidError("result: give a response with an HTTP status, such as { status: 201, body }");
   }
+  checkOptions("the response", result, RESPONSE_FIELDS);
 
   const list = Object.entries(headers).flatMap(([name, values]) =>
     [values].flat().map((value) => ({ name, value: `${value}` })),
