@@ -156,6 +156,59 @@ def test_a_refused_password_is_read_again_from_its_file(
         root.put("a", "b")
 
 
+def save_as_on_windows(file: Path, encoding: str = "utf-8-sig") -> None:
+    file.write_bytes(file.read_text().replace("\n", "\r\n").encode(encoding))
+
+
+def test_a_password_file_can_come_from_windows(
+    own_server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "password"
+    monkeypatch.setenv("TENURE_PASSWORD_FILE", str(file))
+    with tenure.Client(own_server.address) as client:
+        client.change("users:add", {"name": "root", "password": "my secret", "roles": ["root"]})
+        client.change("access:enable")
+
+    file.write_text("my secret\n")
+    save_as_on_windows(file)
+    with tenure.Client(own_server.address, user="root") as root:
+        root.put("a", "b")
+
+    file.write_text("my secret\n", "utf-16")
+    with pytest.raises(tenure.InvalidError, match="save it as UTF-8"):
+        tenure.Client(own_server.address, user="root")
+
+
+def test_certificates_can_come_from_windows(tmp_path: Path) -> None:
+    server = Server(tmp_path, "--auto-tls", "--client-cert-auth")
+    try:
+        files = make_certificate(tmp_path)
+        for file in files.values():
+            save_as_on_windows(Path(file))
+        with tenure.Client(server.address, **files) as client:
+            client.put("a", "b")
+
+        save_as_on_windows(Path(files["cacert"]), "utf-16")
+        with pytest.raises(tenure.InvalidError, match="as PEM in UTF-8"):
+            tenure.Client(server.address, **files)
+    finally:
+        server.stop()
+
+
+@pytest.mark.parametrize(
+    "options, problem",
+    [
+        ({"password": "secret"}, "password needs a user"),
+        ({"token": "a", "user": "root"}, "not both"),
+        ({"key": "admin.key"}, "needs its certificate"),
+        ({"endpoints": "http://127.0.0.1:1", "cacert": "ca.crt"}, "write `https://`"),
+    ],
+)
+def test_an_argument_that_would_be_ignored_is_refused(options: Any, problem: str) -> None:
+    with pytest.raises(tenure.InvalidError, match=problem):
+        tenure.Client(**options)
+
+
 def test_the_next_endpoint_is_tried_if_one_is_down(
     server: Server, name: str, reserved: str
 ) -> None:

@@ -275,3 +275,17 @@ def test_a_refused_retry_does_not_hide_the_first_try(
             throw_wrapped(ConnectionRefusedError())
 
     assert is_unknown(client, name, work) == (first is TimeoutError)
+
+
+def test_a_coroutine_function_can_be_decorated() -> None:
+    @tenure.retryable_if_refused()
+    async def work() -> None:
+        raise ConnectionRefusedError
+
+    with pytest.raises(tenure.RetryableError):
+        asyncio.run(work())
+
+
+def test_a_generator_cannot_be_decorated() -> None:
+    with pytest.raises(tenure.InvalidError, match="`with` block"):
+        tenure.retryable_if_refused()(lambda: (yield))

@@ -28,7 +28,7 @@ from pages import OUTBOX, run_example
 from patience import LONG, SOON, until
 from sqlalchemy.ext import asyncio as sqlalchemy_asyncio
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, scoped_session, sessionmaker
-from tenure._transport.core import FOREVER_MS
+from tenure._transport.durations import FOREVER_MS
 from test_queue import both_workers, read_job, working
 from test_steps import outcome
 from test_traces import Traces, remote, traces  # noqa: F401

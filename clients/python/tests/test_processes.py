@@ -43,6 +43,34 @@ def test_two_forked_workers_count_to_two(client: tenure.Client, name: str) -> No
     assert client.counter(name).add(0) == 2
 
 
+# Forks as a C program does. `PyDLL` keeps the GIL, so that no other thread has it in the child.
+WITHOUT_HOOKS = """
+import ctypes, os, sys, tenure
+counter = tenure.counter(sys.argv[1])
+{before}
+for _ in range(2):
+    if ctypes.PyDLL(None).fork() == 0:
+        print(counter.add())
+        sys.exit()
+    os.wait()
+print(counter.add())
+"""
+
+
+def test_a_fork_without_hooks_before_the_first_call_shares_no_ids(
+    programs: Programs, name: str
+) -> None:
+    assert programs.run("-c", WITHOUT_HOOKS.format(before=""), name) == "1\n2\n3\n"
+
+
+def test_a_fork_without_hooks_after_a_call_is_refused(programs: Programs, name: str) -> None:
+    output = programs.run("-c", WITHOUT_HOOKS.format(before="counter.get()"), name)
+
+    assert output.count("InvalidError: this process was forked without Python's hooks") == 2
+    assert "`--lazy-apps`" in output
+    assert output.endswith("\n1\n")
+
+
 def test_a_worker_may_become_one_of_gevent_after_the_fork(programs: Programs, name: str) -> None:
     """`gunicorn --preload -k gevent` loads the program, forks, and then patches Python."""
     program = f"""
@@ -194,6 +222,41 @@ def test_sigterm_inside_a_lock_frees_it_at_once(
     program.send_signal(signal.SIGTERM)
     client.lock(name, wait=SOON).acquire().release()
     assert program.wait(SOON) == 128 + signal.SIGTERM
+
+
+def test_a_pool_can_end_a_process_that_computes(programs: Programs) -> None:
+    text = """
+import multiprocessing, os, patience, tenure
+def compute():
+    open("computes", "w").close()
+    sum(range(10**11))
+tenure.exit_on_sigterm()
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply_async(compute)
+    patience.until(lambda: os.path.exists("computes"))
+print("continues")
+"""
+    assert programs.run("-c", text) == "continues\n"
+
+
+def test_sigterm_during_a_fork_ends_the_child_and_later_reaches_the_parent(
+    programs: Programs,
+) -> None:
+    """Python runs the child's hooks in the order of their registration."""
+    text = """
+import os, signal, sys
+os.register_at_fork(after_in_child=lambda: os.kill(os.getpid(), signal.SIGTERM))
+import tenure
+tenure.exit_on_sigterm()
+if os.fork() == 0:
+    os._exit(0)
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+try:
+    signal.raise_signal(signal.SIGTERM)
+except SystemExit as end:
+    print(end.code)
+"""
+    assert programs.run_bare("-c", text) == "-15\n143\n"
 
 
 def test_what_is_stopped_does_not_wait_for_a_server(

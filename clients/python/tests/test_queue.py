@@ -886,3 +886,17 @@ def test_exit_on_sigterm_explains_that_it_needs_the_main_thread() -> None:
     with ThreadPoolExecutor(1) as threads:
         with pytest.raises(tenure.InvalidError, match=r"main thread.*Django's reloader"):
             threads.submit(tenure.exit_on_sigterm).result()
+
+
+def test_on_duplicate_needs_a_key(client: tenure.Client, name: str) -> None:
+    with pytest.raises(tenure.InvalidError, match="needs a key or a merge_key"):
+        client.enqueue(name, "", on_duplicate="error")
+
+
+def test_a_handler_that_is_no_function_is_refused_before_it_uses_attempts(
+    client: tenure.Client,
+) -> None:
+    handlers: Any = {"mails": "send_mail"}
+
+    with pytest.raises(tenure.InvalidError, match="the handler is a str"):
+        client.worker(handlers)

@@ -353,3 +353,19 @@ def test_other_differences_pass_and_nothing_is_merged(
     publish(client, name, json.dumps(value))
 
     assert client.settings(name, default).value == value
+
+
+@pytest.mark.parametrize(
+    "content, default, parse, value",
+    [
+        ('{"limit": 5}\r\n', {"limit": 1}, None, {"limit": 5}),
+        ("5\r\n", 1, int, 5),
+        ("on", "", None, "on"),
+    ],
+)
+def test_a_byte_order_mark_is_not_part_of_the_value(
+    client: tenure.Client, name: str, content: str, default: Any, parse: Any, value: Any
+) -> None:
+    publish(client, name, "\ufeff" + content)
+
+    assert client.settings(name, default, parse=parse).value == value

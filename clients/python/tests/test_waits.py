@@ -7,7 +7,6 @@ import contextlib
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from typing import Any, Callable, List
 from unittest.mock import Mock
 
@@ -183,11 +182,6 @@ def test_a_wait_in_another_task_is_refused(client: tenure.Client, name: str) -> 
         outcome(client, name, lambda job: asyncio.create_task(job.wait("paid", 0)), is_async=True)
 
     assert "asyncio.timeout" not in failure.value.last_error
-
-
-def test_a_timedelta_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:
-    with pytest.raises(tenure.JobFailedError, match="total_seconds"):
-        outcome(client, name, lambda job: job.sleep("pause", timedelta(days=1)))
 
 
 def in_thread(function: Callable[[], object]) -> None:

@@ -50,7 +50,9 @@ from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, R
 from ._primitives.settings import AsyncSettings, Settings, SettingsSubscription
 from ._primitives.watch import AsyncWatch, Watch
 from ._transport import core as _core
+from ._transport.clock import Duration
 from ._transport.core import Core
+from ._transport.durations import seconds_of
 from ._transport.endpoints import (
     addresses,
     is_allowed,
@@ -87,7 +89,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         self,
         endpoints: Union[str, Sequence[str], None] = None,
         *,
-        timeout: Optional[float] = None,
+        timeout: Optional[Duration] = None,
         namespace: Optional[str] = None,
         user: Optional[str] = None,
         password: Optional[str] = None,
@@ -110,12 +112,16 @@ class ClientBase(Redirectable, Generic[L, W]):
         """
         self._given = {name: value for name, value in locals().items() if name != "self"}
         env = os.environ
+        timeout = None if timeout is None else seconds_of(timeout, "timeout")
         if timeout is not None and not 0 < timeout <= RESEND_MAX:
             raise InvalidError(
-                f"timeout is {timeout} s: it must be greater than 0, and at most {RESEND_MAX:.0f}"
+                f"timeout is {timeout:g} s: it must be greater than 0, and at most {RESEND_MAX:.0f}"
             )
+        has_tls_argument = bool(cacert or cert or key)
         cacert, cert = cacert or env.get("TENURE_CACERT"), cert or env.get("TENURE_CERT")
         key = key or env.get("TENURE_CERT_KEY")
+        if key and not cert:
+            raise InvalidError("the key for TLS needs its certificate: set `cert` or TENURE_CERT")
         if endpoints is None:
             endpoints = env.get("TENURE_ENDPOINTS") or "127.0.0.1:2379"
         members = [
@@ -126,10 +132,14 @@ class ClientBase(Redirectable, Generic[L, W]):
             raise InvalidError(
                 "endpoints is empty: name at least one member, such as 127.0.0.1:2379"
             )
+        if has_tls_argument and not any(member.startswith("https:") for member in members):
+            raise InvalidError(
+                "cacert, cert and key are not used for `http://` endpoints: write `https://`"
+            )
         allowed = addresses(env.get(TEST_ENDPOINTS, ""))
         if allowed and _core.redirect is None and not is_allowed(members, allowed):
             members = [member_url(allowed[0], "http")]
-            namespace = user = token = None
+            namespace = user = password = token = None
         is_secure = any(member.startswith("https:") for member in members)
         # Plain HTTP needs no certificates, and loading them takes time.
         tls = (
@@ -148,8 +158,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         self,
         name: str,
         *,
-        ttl: Optional[float] = None,
-        wait: float = 0,
+        ttl: Optional[Duration] = None,
+        wait: Duration = 0,
         shared: bool = False,
         permits: Optional[int] = None,
         of: Optional[int] = None,
@@ -189,8 +199,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         name: str,
         value: Union[str, bytes] = "",
         *,
-        ttl: Optional[float] = None,
-        wait: float = math.inf,
+        ttl: Optional[Duration] = None,
+        wait: Duration = math.inf,
         priority: int = 0,
         allow_transaction: bool = False,
     ) -> L:
@@ -224,9 +234,9 @@ class ClientBase(Redirectable, Generic[L, W]):
         handler: Optional[Handler] = None,
         *,
         concurrency: int = 1,
-        visibility: Optional[float] = None,
-        job_timeout: Optional[float] = JOB_TIMEOUT,
-        grace: float = GRACE,
+        visibility: Optional[Duration] = None,
+        job_timeout: Optional[Duration] = JOB_TIMEOUT,
+        grace: Duration = GRACE,
         on_error: Optional[ErrorHook] = None,
     ) -> W:
         """Returns a worker, which calls `handler` with each `Job` of `queue`. Start it with
@@ -263,10 +273,10 @@ class ClientBase(Redirectable, Generic[L, W]):
         caller: Optional[Callable[[Any], object]] = None,
         key: Union[str, Callable[[Any], object], None] = None,
         service: Union[str, Callable[[Any], object], None] = None,
-        ttl: float = TTL,
-        wait: Optional[float] = None,
-        retention: float = RETENTION,
-        key_retention: float = KEY_RETENTION,
+        ttl: Duration = TTL,
+        wait: Optional[Duration] = None,
+        retention: Duration = RETENTION,
+        key_retention: Duration = KEY_RETENTION,
         max_body: int = MAX_BODY,
         on_unknown: Optional[Literal["ask", "retry"]] = None,
         settle: Optional[Callable[[UnknownAttempt, Any], SettleResult]] = None,
@@ -339,7 +349,7 @@ class Client(ClientBase[Lock, Worker]):
         work: Callable[[Term], T],
         *,
         value: Union[str, bytes] = "",
-        ttl: Optional[float] = None,
+        ttl: Optional[Duration] = None,
         priority: int = 0,
         stop: Optional[StopEvent] = None,
         on_stuck: Optional[Callable[[Term], object]] = None,
@@ -466,7 +476,7 @@ class Client(ClientBase[Lock, Worker]):
         flow = _watch.start(self._core, Watch, prefix, existing, from_revision)
         return self._core.run(flow, "watch")
 
-    def session(self, ttl: float = TTL, name: str = "") -> Session:
+    def session(self, ttl: Duration = TTL, name: str = "") -> Session:
         """Creates a session, which is renewed in the background until it is ended or lost.
 
         ttl: how many seconds its locks and keys outlast this process: at least 1.
@@ -480,9 +490,9 @@ class Client(ClientBase[Lock, Worker]):
         quantity: int = 1,
         *,
         key: Optional[Id] = None,
-        key_retention: Optional[float] = None,
-        ttl: float = HOLD,
-        wait: float = 0,
+        key_retention: Optional[Duration] = None,
+        ttl: Duration = HOLD,
+        wait: Duration = 0,
         renew: bool = True,
     ) -> Reservation:
         """Reserves `quantity` units of `pool`, until the hold is confirmed or cancelled:
@@ -552,7 +562,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         work: Callable[[AsyncTerm], Awaitable[T]],
         *,
         value: Union[str, bytes] = "",
-        ttl: Optional[float] = None,
+        ttl: Optional[Duration] = None,
         priority: int = 0,
         stop: Optional[StopEvent] = None,
         on_stuck: Optional[Callable[[AsyncTerm], object]] = None,
@@ -626,7 +636,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         flow = _watch.start(self._core, AsyncWatch, prefix, existing, from_revision)
         return await self._core.run_async(flow, "watch")
 
-    async def session(self, ttl: float = TTL, name: str = "") -> AsyncSession:
+    async def session(self, ttl: Duration = TTL, name: str = "") -> AsyncSession:
         """Creates a session. See `Client.session`."""
         flow = _session.start(self._core, AsyncSession, ttl, name)
         return await self._core.run_async(flow, "session")
@@ -637,9 +647,9 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         quantity: int = 1,
         *,
         key: Optional[Id] = None,
-        key_retention: Optional[float] = None,
-        ttl: float = HOLD,
-        wait: float = 0,
+        key_retention: Optional[Duration] = None,
+        ttl: Duration = HOLD,
+        wait: Duration = 0,
         renew: bool = True,
     ) -> AsyncReservation:
         """Reserves units of a pool. See `Client.reserve`."""

@@ -85,6 +85,8 @@ def exit_on_sigterm() -> None:
 
     Running asyncio workers get their grace period first, and the program exits when they have
     stopped. A second SIGTERM ends that wait. The exit stops every `run_as_leader`, in any thread.
+
+    A forked child ends at once, unless it calls this itself.
     """
     try:
         signal.signal(signal.SIGTERM, sigterm.handle)

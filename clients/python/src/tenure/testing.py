@@ -31,9 +31,10 @@ from ._jobs import steps
 from ._leases import campaign
 from ._once.keys import Key, key_text
 from ._transport import core as _core
-from ._transport.clock import monotonic
+from ._transport.clock import Duration, monotonic
 from ._transport.context import PROCESS, current_context
 from ._transport.core import Core, Json
+from ._transport.durations import seconds_of
 from ._transport.endpoints import addresses, is_allowed
 from ._transport.errors import InvalidError, NotFoundError, RetryableError, UnavailableError
 
@@ -137,13 +138,14 @@ class Server:
         crash = RetryableError(f"a test has crashed the step `{step.name}`", delay=0)
         step.end_attempt(crash)
 
-    def skip_backoff(self, queue: str, wait: float = 30) -> None:
+    def skip_backoff(self, queue: str, wait: Duration = 30) -> None:
         """Retries the jobs of `queue` that pause after a failed attempt. Waits up to `wait` seconds
         for such a job, and then raises `InvalidError`.
 
         A backoff is random, and may end before this call sees it. So give the queue a long one with
         `configure_queue`. In an async test, call this through `asyncio.to_thread`.
         """
+        wait = seconds_of(wait, "wait")
         until = monotonic() + wait
         while True:
             with contextlib.suppress(NotFoundError):
@@ -154,12 +156,13 @@ class Server:
                 raise InvalidError(f"no job of `{queue}` was in its backoff within {wait:g} s")
             time.sleep(0.02)
 
-    def skip_wait(self, queue: str, name: str, wait: float = 30) -> None:
+    def skip_wait(self, queue: str, name: str, wait: Duration = 30) -> None:
         """Lets the time run out for the jobs of `queue` that are suspended in the wait or sleep
         `name`. Waits up to `wait` seconds for such a job, and then raises `InvalidError`.
 
         In an async test, call this through `asyncio.to_thread`.
         """
+        wait = seconds_of(wait, "wait")
         until = monotonic() + wait
         while True:
             jobs = [*self._list_jobs(queue, "sleeping"), *self._list_jobs(queue, "waiting")]

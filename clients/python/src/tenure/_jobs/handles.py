@@ -13,8 +13,9 @@ from typing import Any, Dict, List, Literal, Optional
 
 from .._once.keys import Id, id_text
 from .._once.results import json_or_text, to_json, to_sorted_json
-from .._transport.clock import now
-from .._transport.core import Core, Json, milliseconds, read_payload
+from .._transport.clock import Duration, now
+from .._transport.core import Core, Json, read_payload
+from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
     InvalidError,
     JobFailedError,
@@ -119,7 +120,7 @@ def status(handle: JobHandleBase) -> Flow[JobStatus]:
     )
 
 
-def result(handle: JobHandleBase, wait: float = 0) -> Flow[Any]:
+def result(handle: JobHandleBase, wait: Duration = 0) -> Flow[Any]:
     """Returns what the job's handler has returned. A result that is not JSON is returned as text or
     bytes.
 
@@ -130,7 +131,7 @@ def result(handle: JobHandleBase, wait: float = 0) -> Flow[Any]:
     not kept, and `NotFoundError` if it is unknown. By default, a queue keeps its last 10,000
     results for a day.
     """
-    deadline = now() + wait
+    deadline = now() + seconds_of(wait, "wait")
     pause = PAUSE_MIN
     while (remaining := deadline - now()) > 0:
         must_poll = len(handle._core.open_result_reads) >= OPEN_READS_MAX

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -32,10 +31,11 @@ from .._once.scope import WorkScope
 from .._once.settle import SettleResult, UnknownAttempt
 from .._once.work import Attempt, begin_body
 from .._transport import traces
+from .._transport.clock import Duration
 from .._transport.context import BegunWork
-from .._transport.core import Core, Json, milliseconds, read_payload
+from .._transport.core import Core, Json, read_payload
+from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
-    InvalidError,
     LostError,
     TenureError,
     describe_job,
@@ -63,7 +63,7 @@ _HEARTBEAT = "/v1/queues:heartbeat"
 class StepOptions(TypedDict, total=False):
     fails_with: FailsWith
     settle: Optional[Callable[[UnknownAttempt], SettleResult]]
-    ttl: float
+    ttl: Duration
     allow_transaction: bool
 
 
@@ -204,7 +204,7 @@ class Job:
         on_unknown: Literal["ask", "retry", "skip"] = "ask",
         fails_with: FailsWith = None,
         settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
-        ttl: float = TTL,
+        ttl: Duration = TTL,
         allow_transaction: bool = False,
     ) -> Any:
         """Does `work` unless an earlier attempt of this job has, and returns its value in both
@@ -240,7 +240,7 @@ class Job:
         return steps.run(StepWork(steps, name, body, work, settle, fails_with))
 
     @ends_attempt_if_misused
-    def wait(self, name: str, timeout: float) -> Any:
+    def wait(self, name: str, timeout: Duration) -> Any:
         """Returns the value that `JobHandle.send` sends to this job under `name`, or `None` if the
         time runs out first. In an `AsyncWorker`, await it. Waits are a preview.
 
@@ -260,7 +260,7 @@ class Job:
         return self._steps.run(Wait(self._steps, "wait", name, request))
 
     @ends_attempt_if_misused
-    def sleep(self, name: str, duration: float) -> Any:
+    def sleep(self, name: str, duration: Duration) -> Any:
         """Suspends the job for `duration` seconds, up to 366 days. A negative duration counts as 0.
         The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it.
         It is a preview."""
@@ -381,8 +381,6 @@ def receipt(job: Job) -> Json:
     return {"id": job.id, "token": job.token}
 
 
-def _wait_ms(seconds: float, label: str) -> int:
+def _wait_ms(duration: Duration, label: str) -> int:
     """A duration that is computed from a past deadline counts as 0."""
-    if isinstance(seconds, timedelta):
-        raise InvalidError(f"{label} must be a number of seconds: use `.total_seconds()`")
-    return milliseconds(max(seconds, 0), label)
+    return milliseconds(max(seconds_of(duration, label), 0), label)

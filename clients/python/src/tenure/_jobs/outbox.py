@@ -19,6 +19,7 @@ from .._leases import django_db
 from .._once.keys import Id
 from .._once.scope import current_work
 from .._transport import traces
+from .._transport.clock import Duration
 from .._transport.core import Json, given, read_payload
 from .._transport.errors import InvalidError
 from .queues import JobOptions, new_job
@@ -69,18 +70,18 @@ _DRIVERS = {**_BLOCKING, "psycopg.AsyncConnection": "psycopg", "aiosqlite.Connec
 
 
 class OutboxOptions(TypedDict, total=False):
-    delay: Optional[float]
+    delay: Optional[Duration]
     at: Optional[datetime]
     key: Optional[Id]
-    key_retention: Optional[float]
+    key_retention: Optional[Duration]
     priority: int
     group: Optional[str]
     tenant: Optional[str]
     max_attempts: Optional[int]
     headers: Optional[Dict[str, str]]
-    visibility: Optional[float]
-    retention: Optional[float]
-    expire_after: Optional[float]
+    visibility: Optional[Duration]
+    retention: Optional[Duration]
+    expire_after: Optional[Duration]
 
 
 def add_to_outbox(

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Dict, List, Literal, Optional, TypedDict, Unio
 from .._once.keys import Id, id_text, key_fields
 from .._once.results import to_json
 from .._transport import core, traces
-from .._transport.core import Json, given, milliseconds
-from .._transport.errors import InvalidError, NotFoundError, describe_job
+from .._transport.clock import Duration
+from .._transport.core import Json, given
+from .._transport.durations import milliseconds
+from .._transport.errors import InvalidError, NotFoundError, describe_job, is_missing_namespace
 from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
 from .handles import EnqueuedJob
 
@@ -31,7 +33,7 @@ _ON_DUPLICATE = {"return": "RETURN_EXISTING", "replace": "REPLACE_PAYLOAD", "err
 
 
 class ScheduledJobOptions(TypedDict, total=False):
-    delay: Optional[float]
+    delay: Optional[Duration]
     merge_key: Optional[Id]
     merge_until: Literal["started", "done"]
     priority: int
@@ -39,15 +41,15 @@ class ScheduledJobOptions(TypedDict, total=False):
     tenant: Optional[str]
     max_attempts: Optional[int]
     headers: Optional[Dict[str, str]]
-    visibility: Optional[float]
-    retention: Optional[float]
-    expire_after: Optional[float]
+    visibility: Optional[Duration]
+    retention: Optional[Duration]
+    expire_after: Optional[Duration]
 
 
 class JobOptions(ScheduledJobOptions, total=False):
     at: Optional[datetime]
     key: Optional[Id]
-    key_retention: Optional[float]
+    key_retention: Optional[Duration]
     on_duplicate: Literal["return", "replace", "error"]
 
 
@@ -109,16 +111,16 @@ def configure_queue(
     name: str,
     *,
     rate_limit: Optional[int] = None,
-    rate_period: Optional[float] = None,
+    rate_period: Optional[Duration] = None,
     in_flight: Optional[int] = None,
     tenant_in_flight: Optional[int] = None,
     max_attempts: Optional[int] = None,
-    backoff_first: Optional[float] = None,
-    backoff_max: Optional[float] = None,
-    visibility: Optional[float] = None,
-    retention: Optional[float] = None,
+    backoff_first: Optional[Duration] = None,
+    backoff_max: Optional[Duration] = None,
+    visibility: Optional[Duration] = None,
+    retention: Optional[Duration] = None,
     done_max: Optional[int] = None,
-    dead_retention: Optional[float] = None,
+    dead_retention: Optional[Duration] = None,
     dead_blocks_group: Optional[bool] = None,
     jobs_max: Optional[int] = None,
     paused: Optional[bool] = None,
@@ -193,6 +195,8 @@ def new_job(payload: object, options: ScheduledJobOptions) -> Json:
     elif "merge_until" in job:
         raise InvalidError("merge_until needs a merge_key")
     if "on_duplicate" in job:
+        if "key" not in job and "merge_key" not in job:
+            raise InvalidError("on_duplicate needs a key or a merge_key")
         job["on_duplicate"] = _choice("on_duplicate", job["on_duplicate"], _ON_DUPLICATE)
     return {**job, **core.payload("payload", _encode(payload))}
 
@@ -234,7 +238,7 @@ def put(
     *,
     time_zone: Optional[str] = None,
     no_overlap: bool = False,
-    grace: Optional[float] = None,
+    grace: Optional[Duration] = None,
     **options: Unpack[ScheduledJobOptions],
 ) -> Flow[None]:
     """Creates or changes the schedule. A repeat changes nothing, so every process may call this
@@ -263,7 +267,9 @@ def get(schedule: Handle) -> Flow[Optional[ScheduleInfo]]:
     """Returns the state of the schedule, or `None` if it does not exist."""
     try:
         response = yield from schedule._core.read("/v1/schedules:get", {"name": schedule.name})
-    except NotFoundError:
+    except NotFoundError as error:
+        if is_missing_namespace(error):
+            raise
         return None
     info = response["schedule"]
     ticks = [datetime.fromtimestamp(int(ms) / 1000, timezone.utc) for ms in info["next_unix_ms"]]

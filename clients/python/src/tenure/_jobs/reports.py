@@ -15,7 +15,8 @@ from typing import Optional, Tuple
 
 from .._once.failures import unproven_hint
 from .._once.foreign_errors import with_causes
-from .._transport.core import Json, milliseconds
+from .._transport.core import Json
+from .._transport.durations import milliseconds
 from .._transport.errors import (
     InvalidError,
     JobTimeoutError,

@@ -6,6 +6,9 @@ the last one to end sends it again.
 
 Campaigns are stopped just before the exit. `SystemExit` alone would not reach a campaign in another
 thread, or one whose work waits for its own threads.
+
+A forked child holds none of its parent's locks or jobs, so it does not inherit the handler. A pool
+of `multiprocessing` ends its processes with SIGTERM, and would wait forever for one that computes.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import os
 import signal
 import sys
 import threading
-from typing import Callable, Dict, Iterator
+from typing import Callable, Dict, Iterator, Set
 
 from .._leases import campaign
 
@@ -24,6 +27,8 @@ from .._leases import campaign
 _workers: Dict[Callable[[], None], asyncio.AbstractEventLoop] = {}
 # The signal has arrived, and the exit waits for those workers.
 is_pending = False
+# The threads that have blocked the signal for their fork.
+_forking: Set[int] = set()
 
 
 def handle(number: int, frame: object) -> None:
@@ -72,11 +77,32 @@ def _send_again() -> None:
         signal.raise_signal(signal.SIGTERM)
 
 
+def _before_fork() -> None:
+    """A signal that reached the child before `_in_child` would be lost, so it has to wait."""
+    if signal.getsignal(signal.SIGTERM) is not handle:
+        return
+
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    if signal.SIGTERM not in blocked:
+        _forking.add(threading.get_ident())
+
+
+def _after_fork() -> None:
+    if threading.get_ident() in _forking:
+        _forking.remove(threading.get_ident())
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 def _in_child() -> None:
     global is_pending
     is_pending = False
     _workers.clear()
 
+    if signal.getsignal(signal.SIGTERM) is handle:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _after_fork()
+    _forking.clear()
+
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)

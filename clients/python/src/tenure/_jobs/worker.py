@@ -58,9 +58,10 @@ from typing import (
 from .._leases.session import process
 from .._once.foreign_errors import readable
 from .._transport import traces
-from .._transport.clock import now
-from .._transport.core import Core, Json, milliseconds, named
+from .._transport.clock import Duration, now
+from .._transport.core import Core, Json, named
 from .._transport.dns import LOOKUP_WAIT_MAX, wait_for_any
+from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
     AttemptEnded,
     InvalidError,
@@ -189,15 +190,16 @@ class WorkerBase(HasCore):
         queue: Union[str, Sequence[str], Mapping[str, Handler]],
         handler: Optional[Handler],
         concurrency: int = 1,
-        visibility: Optional[float] = None,
-        job_timeout: Optional[float] = JOB_TIMEOUT,
-        grace: float = GRACE,
+        visibility: Optional[Duration] = None,
+        job_timeout: Optional[Duration] = JOB_TIMEOUT,
+        grace: Duration = GRACE,
         on_error: Optional[ErrorHook] = None,
     ) -> None:
         if concurrency < 1:
             raise InvalidError(f"concurrency is {concurrency}: it must be at least 1")
-        self._job_timeout = math.inf if job_timeout is None else job_timeout
-        if not (isinstance(self._job_timeout, (int, float)) and self._job_timeout > 0):
+        job_timeout = math.inf if job_timeout is None else job_timeout
+        self._job_timeout = seconds_of(job_timeout, "job_timeout")
+        if self._job_timeout <= 0:
             raise InvalidError(
                 f"job_timeout is {job_timeout!r}: use seconds greater than 0, or None"
             )
@@ -205,10 +207,13 @@ class WorkerBase(HasCore):
         # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
         self._core = self._client_core = core
         self._handlers = _handlers(queue, handler)
+        for function in self._handlers.values():
+            if not callable(function):
+                raise InvalidError(f"the handler is a {type(function).__name__}: pass a function")
         self._queues = list(self._handlers)
         self._name = ", ".join(self._queues)
         self._concurrency = concurrency
-        self._grace = GracePeriod(grace)
+        self._grace = GracePeriod(seconds_of(grace, "grace"))
         self._on_error = on_error
         self._receive_options: Json = {}
         if visibility is not None:

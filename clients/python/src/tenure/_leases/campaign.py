@@ -34,7 +34,7 @@ import threading
 from typing import Any, Callable, Generic, NoReturn, Optional, Protocol, Tuple, Type, TypeVar, cast
 
 from .._transport import threads
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import PROCESS, current_context
 from .._transport.core import Core, Json
 from .._transport.errors import (
@@ -210,7 +210,7 @@ class Campaign(Generic[T]):
         name: str,
         work: Callable[[Any], object],
         body: Json,
-        ttl: Optional[float],
+        ttl: Optional[Duration],
         stop: Optional[StopEvent],
         on_stuck: Optional[Callable[[Any], object]],
     ) -> None:

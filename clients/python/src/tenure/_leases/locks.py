@@ -21,9 +21,10 @@ import weakref
 from dataclasses import dataclass
 from typing import Any, Callable, Coroutine, Dict, List, Optional, Tuple, Type, TypeVar, Union
 
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import add_lock_guard, current_context
-from .._transport.core import Core, Json, milliseconds, payload, read_payload
+from .._transport.core import Core, Json, payload, read_payload
+from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
     FencedError,
     InvalidError,
@@ -155,9 +156,9 @@ class LockClaim:
         return lambda: grant._has_ended() and not grant._released
 
 
-def wait_lost(held: GrantBase, timeout: Optional[float] = None) -> Flow[bool]:
+def wait_lost(held: GrantBase, timeout: Optional[Duration] = None) -> Flow[bool]:
     """Waits until `lost` is true, for at most `timeout` seconds. Returns `lost`."""
-    deadline = math.inf if timeout is None else now() + timeout
+    deadline = math.inf if timeout is None else now() + seconds_of(timeout, "timeout")
     while not held.lost:
         left = deadline - now()
         yield Pause(max(min(left, LOSS_POLL), 0))
@@ -278,16 +279,17 @@ class LockBase(Redirectable):
         name: str,
         body: Json,
         *,
-        ttl: Optional[float] = None,
-        wait: float = 0,
+        ttl: Optional[Duration] = None,
+        wait: Duration = 0,
         session: Optional[SessionBase] = None,
         call: str = "lock",
         allow_transaction: bool = False,
     ) -> None:
         if session is not None and ttl is not None:
             raise InvalidError("use ttl or session, not both: a session has its own ttl")
-        if not wait >= 0:
-            raise InvalidError(f"wait is {wait} s: use 0, a number of seconds, or math.inf")
+        wait = seconds_of(wait, "wait")
+        if wait < 0:
+            raise InvalidError(f"wait is {wait:g} s: use 0, a number of seconds, or math.inf")
 
         self._core = core
         self._session = session
@@ -304,7 +306,7 @@ class LockBase(Redirectable):
         # hold the lock for as long as this object exists.
         self._acquired: Dict[GrantBase, Caller] = {}
 
-        self._ttl = TTL if ttl is None else ttl
+        self._ttl = TTL if ttl is None else seconds_of(ttl, "ttl")
         milliseconds(self._ttl, "ttl")  # Raises now if the ttl is invalid.
         self._wait = wait
         self._body = {"name": name, **body}

@@ -24,9 +24,10 @@ import sys
 from dataclasses import dataclass, field
 from typing import Any, Callable, Optional, Set, Tuple, Type, TypeVar
 
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import current_context
-from .._transport.core import Core, Json, milliseconds
+from .._transport.core import Core, Json
+from .._transport.durations import milliseconds
 from .._transport.errors import (
     LostError,
     RefusedError,
@@ -139,7 +140,7 @@ def _process_name(pid: int) -> str:
     return f"{socket.gethostname()}/{pid}"
 
 
-def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
+def start(core: Core, kind: Type[S], ttl: Duration, name: str = "") -> Flow[S]:
     """Creates a session, and starts renewing it."""
     current_context().check_new_lease()
 

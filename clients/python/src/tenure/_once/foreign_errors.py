@@ -18,16 +18,31 @@ import asyncio
 import contextlib
 import enum
 import errno
+import functools
 import inspect
 import re
 import socket
 import sys
 import traceback
 from types import FrameType
-from typing import Any, Dict, FrozenSet, Iterable, Iterator, List, Optional, Set
+from typing import (
+    Any,
+    Callable,
+    Dict,
+    FrozenSet,
+    Iterable,
+    Iterator,
+    List,
+    Optional,
+    Set,
+    TypeVar,
+    cast,
+)
 
 from .._transport.clock import now
-from .._transport.errors import RetryableError, TenureError, describe
+from .._transport.errors import InvalidError, RetryableError, TenureError, describe
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 # Errors can form cycles. After this many, the outcome is unknown.
 CAUSES_MAX = 1000
@@ -133,6 +148,22 @@ def retryable_if_refused() -> _RefusalBlock:
 
 class _RefusalBlock(contextlib.ContextDecorator):
     """Not a `contextmanager`, which would replace an error that is a frozen dataclass."""
+
+    def __call__(self, function: F) -> F:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidError(
+                "retryable_if_refused cannot decorate a generator: use a `with` block inside it"
+            )
+        if not inspect.iscoroutinefunction(function):
+            return super().__call__(function)
+
+        # The inherited wrapper would leave the block before the coroutine has started.
+        @functools.wraps(function)
+        async def call(*args: Any, **options: Any) -> Any:
+            with _RefusalBlock():
+                return await function(*args, **options)
+
+        return cast(F, call)
 
     def _recreate_cm(self) -> _RefusalBlock:
         # Each call of a decorated function needs its own state.

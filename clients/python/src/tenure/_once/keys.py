@@ -15,7 +15,9 @@ import re
 from typing import Any, Mapping, Optional, Union
 from uuid import UUID
 
-from .._transport.core import Json, retention_ms
+from .._transport.clock import Duration
+from .._transport.core import Json
+from .._transport.durations import retention_ms
 from .._transport.errors import InvalidError
 
 Id = Union[str, int, UUID]
@@ -88,7 +90,7 @@ def check_scope(scope: object, spelling: str = "scope={}") -> None:
     )
 
 
-def key_fields(key: Optional[Id], retention: Optional[float]) -> Json:
+def key_fields(key: Optional[Id], retention: Optional[Duration]) -> Json:
     """Returns the idempotency key of a job or a reservation as request fields."""
     fields: Json = {} if key is None else {"key": id_text(key)}
     if retention is not None:

@@ -22,6 +22,7 @@ from typing import (
     overload,
 )
 
+from .._transport.clock import Duration
 from .failures import FailsWith
 from .keys import Key
 from .settle import SettleResult, UnknownAttempt
@@ -36,10 +37,10 @@ T = TypeVar("T")
 class OnceOptions(TypedDict, total=False):
     fails_with: FailsWith
     fingerprint: object
-    ttl: float
-    wait: float
+    ttl: Duration
+    wait: Duration
     settle: Optional[Callable[[UnknownAttempt], SettleResult]]
-    retention: Optional[float]
+    retention: Optional[Duration]
     allow_transaction: bool
 
 

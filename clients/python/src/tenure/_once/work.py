@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Any, Callable, Generic, Literal, Optional, Typ
 from .._leases.django_db import refuse_transaction
 from .._leases.lease import WorkLease, is_late, keep_renewed, revive
 from .._leases.session import TTL, process
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import BegunWork, current_context
-from .._transport.core import Core, Json, milliseconds, retention_ms
+from .._transport.core import Core, Json
+from .._transport.durations import milliseconds, retention_ms, seconds_of
 from .._transport.errors import (
     FailedError,
     FencedError,
@@ -516,11 +517,11 @@ def once(
     scope: Optional[str] = None,
     fails_with: FailsWith = None,
     fingerprint: object = None,
-    ttl: float = TTL,
-    wait: float = 0,
+    ttl: Duration = TTL,
+    wait: Duration = 0,
     on_unknown: Literal["ask", "retry", "skip"] = "ask",
     settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
-    retention: Optional[float] = None,
+    retention: Optional[Duration] = None,
     allow_transaction: bool = False,
 ) -> Flow[Once]:
     """Does `work` unless it was done before, and returns its result in both cases:
@@ -560,7 +561,7 @@ def once(
     Raises `FailedError` if a failure is stored under the key, as `tenure once` does for a command.
     """
     core = on._core
-    until = now() + wait
+    until = now() + seconds_of(wait, "wait")
 
     body = begin_body(key_text(key), ttl, on_unknown, settle)
     check_scope(scope)
@@ -582,7 +583,7 @@ def once(
     return outcome
 
 
-def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
+def begin_body(key: str, ttl: Duration, on_unknown: str, settle: object) -> Json:
     if on_unknown not in ("ask", "retry", "skip"):
         raise InvalidError(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
     check_settle(settle, on_unknown)

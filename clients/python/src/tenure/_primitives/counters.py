@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Optional
 
+from .._transport.clock import Duration
 from .._transport.core import Json, given
-from .._transport.errors import NotFoundError
+from .._transport.errors import NotFoundError, is_missing_namespace
 from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
 
 
@@ -15,7 +16,7 @@ def add(
     *,
     min: Optional[int] = None,
     max: Optional[int] = None,
-    timeout: Optional[float] = None,
+    timeout: Optional[Duration] = None,
 ) -> Flow[int]:
     """Adds `by`, which may be negative, and returns the sum. Raises `ConflictError` if that would
     be below `min` or above `max`.
@@ -34,7 +35,9 @@ def get(counter: Handle) -> Flow[int]:
     """Returns the value, or 0 if the counter does not exist."""
     try:
         return _value((yield from counter._core.read("/v1/counters:get", {"name": counter.name})))
-    except NotFoundError:
+    except NotFoundError as error:
+        if is_missing_namespace(error):
+            raise
         return 0
 
 

@@ -25,9 +25,10 @@ from dataclasses import dataclass
 from typing import Any, Callable, ClassVar, Generic, Optional, Type, TypeVar, Union
 
 from .._leases.locks import Leader, leader_in, leader_query
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import outside_of_work
 from .._transport.core import Core, Json
+from .._transport.durations import seconds_of
 from .._transport.errors import (
     InvalidError,
     RefusedError,
@@ -329,7 +330,7 @@ class FollowerBase(HasCore, Generic[T]):
 F = TypeVar("F", bound=FollowerBase[Any])
 
 
-def wait_changed(follower: FollowerBase[Any], timeout: Optional[float] = None) -> Flow[bool]:
+def wait_changed(follower: FollowerBase[Any], timeout: Optional[Duration] = None) -> Flow[bool]:
     """Waits until `value` has changed, for at most `timeout` seconds, and returns whether it has.
 
     It returns at once if there was a change since the last wait, or since the start. So a loop that
@@ -338,7 +339,7 @@ def wait_changed(follower: FollowerBase[Any], timeout: Optional[float] = None) -
     """
     subscription = follower._subscription
     known = follower._awaited
-    deadline = math.inf if timeout is None else now() + timeout
+    deadline = math.inf if timeout is None else now() + seconds_of(timeout, "timeout")
 
     while not subscription.is_closed:
         if subscription.current is not known:

@@ -24,6 +24,7 @@ from .._jobs.queues import JobOptions, new_job
 from .._leases.locks import GrantBase
 from .._leases.session import SessionBase
 from .._once.keys import with_checked_keys
+from .._transport.clock import Duration
 from .._transport.core import Core, Json, given, named, payload, read_payload
 from .._transport.errors import (
     CompactedError,
@@ -32,6 +33,7 @@ from .._transport.errors import (
     NotFoundError,
     UnavailableError,
     UnknownError,
+    is_missing_namespace,
 )
 from .._transport.flows import Do, Flow, HasCore, Pause, has_run
 from .._transport.traces import with_current_context
@@ -92,7 +94,7 @@ def put(
     if_revision: Optional[int] = None,
     if_version: Optional[int] = None,
     session: Optional[SessionBase] = None,
-    timeout: Optional[float] = None,
+    timeout: Optional[Duration] = None,
 ) -> Flow[int]:
     """Writes `value` to `key`, and returns the revision.
 
@@ -123,7 +125,9 @@ def get(on: HasCore, key: str) -> Flow[Optional[Record]]:
     """Reads `key`. Returns `None` if it does not exist."""
     try:
         response = yield from on._core.read("/v1/kv:get", {"key": key})
-    except NotFoundError:
+    except NotFoundError as error:
+        if is_missing_namespace(error):
+            raise
         return None
     return _record(response["record"])
 
@@ -144,7 +148,7 @@ def update(
     key: str,
     change: Callable[[Optional[str]], Union[Value, Awaitable[Value]]],
     *,
-    timeout: Optional[float] = None,
+    timeout: Optional[Duration] = None,
 ) -> Flow[int]:
     """Changes `key` without overwriting the change of another client, and returns the revision:
 
@@ -299,7 +303,7 @@ class TransactionResult:
 
 
 def transaction(
-    on: HasCore, transaction: Transaction, *, timeout: Optional[float] = None
+    on: HasCore, transaction: Transaction, *, timeout: Optional[Duration] = None
 ) -> Flow[TransactionResult]:
     """Runs `transaction` atomically. If a requirement or an operation fails, this raises its
     `RefusedError`, and nothing changes.
@@ -318,7 +322,7 @@ def issuer(on: HasCore) -> Flow[str]:
 
 
 def change(
-    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
+    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[Duration] = None
 ) -> Flow[Json]:
     """Makes any other changing call of the HTTP API, at most once:
 
@@ -337,7 +341,7 @@ def change(
 
 
 def read(
-    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
+    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[Duration] = None
 ) -> Flow[Json]:
     """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
     `client.read("queues/mails")` or `client.read("queues")`. `call`, `body` and `timeout` are as in

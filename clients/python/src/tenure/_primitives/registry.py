@@ -31,8 +31,9 @@ from typing import (
 )
 
 from .._leases.session import TTL
-from .._transport.clock import now
-from .._transport.core import Core, Json, milliseconds
+from .._transport.clock import Duration, now
+from .._transport.core import Core, Json
+from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
     FencedError,
     HeldError,
@@ -348,7 +349,7 @@ def register(
     tags: Sequence[str] = (),
     meta: Optional[Mapping[str, str]] = None,
     weight: int = 1,
-    ttl: float = TTL,
+    ttl: Duration = TTL,
 ) -> Flow[R]:
     """Registers an instance of `service`, and keeps it registered until `deregister()` or until the
     client is closed. Raises `HeldError` if another machine uses the same instance id.
@@ -376,7 +377,7 @@ def register(
         "owner_id": secrets.token_hex(16),
     }
 
-    registration = registry._registration(registry._core, body, ttl)
+    registration = registry._registration(registry._core, body, seconds_of(ttl, "ttl"))
     yield from registration._register()
     registration._core.background.spawn(registration._keep())
     return registration

@@ -13,9 +13,10 @@ from typing import Optional, Type, TypeVar
 from .._leases.lease import WorkLease, is_late, keep_renewed
 from .._leases.session import TTL, process
 from .._once.keys import Id, id_text, key_fields
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import current_context
-from .._transport.core import Core, Json, milliseconds
+from .._transport.core import Core, Json
+from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
     ConflictError,
     FencedError,
@@ -58,7 +59,7 @@ def available(pool: Handle) -> Flow[int]:
 
 
 def take(
-    pool: Handle, key: Id, quantity: int = 1, *, key_retention: Optional[float] = None
+    pool: Handle, key: Id, quantity: int = 1, *, key_retention: Optional[Duration] = None
 ) -> Flow[bool]:
     """Takes `quantity` units in one commit, once for each `key`. Returns whether the key has
     them: false if too few are free, or if it has given them back. Raises `NotFoundError` if the
@@ -272,14 +273,16 @@ def reserve(
     kind: Type[H],
     pool: str,
     quantity: int,
-    ttl: float,
-    wait: float,
+    ttl: Duration,
+    wait: Duration,
     renew: bool,
     keyed: Json,
 ) -> Flow[H]:
     """Takes a hold, and starts renewing it if `renew` is set. While an earlier hold has the same
     key, this waits for it to be confirmed or to end."""
     _check_quantity(quantity)
+    ttl = seconds_of(ttl, "ttl")
+    wait = seconds_of(wait, "wait")
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(keyed, owner_id=process())
 

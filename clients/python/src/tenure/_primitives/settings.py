@@ -184,7 +184,7 @@ class SettingsSubscription(Subscription[T]):
         self._use(version, value)
 
     def _value_of(self, version: Version) -> T:
-        value = self._parse(version.content.decode())
+        value = self._parse(version.content.decode("utf-8-sig"))
         if discard_awaitable(value):
             raise InvalidError(_SYNCHRONOUS)
         return value

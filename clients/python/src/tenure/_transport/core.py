@@ -45,9 +45,9 @@ from typing import (
 )
 from urllib.parse import urlencode
 
-from . import threads
+from . import forks, threads
 from .batch import AsyncBatcher, Batcher, may_join
-from .clock import monotonic, now
+from .clock import Duration, monotonic, now
 from .context import current_context, outside_of_work, wait_left
 from .dns import RETRY_AFTER, wait_for_any
 from .errors import (
@@ -90,8 +90,6 @@ BACKLOG_MAX = 10_000
 BACKLOG_SLOTS = 32
 # How often failing followers read the password file again.
 LOGIN_REFRESH = 2.0
-# A hundred years, the longest retention that the service accepts.
-FOREVER_MS = 3_155_760_000_000
 
 _SPLIT = (
     "two clusters can grant one lock twice. If one member has lost its data, stop it and add it "
@@ -106,18 +104,6 @@ _PROBE = {"name": "-", "stale": True}
 _CLUSTER_WIDE = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
 # After these refusals, another member or a later try may succeed.
 _OUTAGES = ("NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE")
-
-
-def milliseconds(seconds: float, label: str) -> int:
-    """Converts seconds to milliseconds for the API. `label` names the argument in errors."""
-    if not 0 <= seconds < 4e9:
-        raise InvalidError(f"{label} is {seconds} s: it must be 0 or more, and less than 4e9")
-    return round(seconds * 1000)
-
-
-def retention_ms(seconds: float, label: str) -> int:
-    """Like `milliseconds`, but accepts `math.inf`."""
-    return FOREVER_MS if seconds * 1000 >= FOREVER_MS else milliseconds(seconds, label)
 
 
 def given(**fields: object) -> Json:
@@ -222,6 +208,7 @@ class Core:
     def run(self, flow: Flow[T], call: str = "") -> T:
         """Runs a flow in this thread. `call` names the call of the user, for errors."""
         threads.refuse_eventlet()
+        forks.check_process()
         try:
             action = next(flow)
             while True:
@@ -248,6 +235,7 @@ class Core:
         """Runs a flow on the current event loop. If the caller holds one of `slots`, it queues for
         that slot again after each pause, so that endless retries cannot starve other flows."""
         threads.refuse_eventlet()
+        forks.check_process()
         http = http or self.active._async_http()
 
         try:
@@ -361,7 +349,7 @@ class Core:
         self,
         path: str,
         body: Json,
-        timeout: Optional[float] = None,
+        timeout: Optional[Duration] = None,
         one_try: Optional[float] = None,
         *,
         retry: bool = True,
@@ -399,7 +387,7 @@ class Core:
         self,
         path: str,
         body: Json,
-        timeout: Optional[float] = None,
+        timeout: Optional[Duration] = None,
         *,
         retry: bool = True,
         one_try: Optional[float] = None,
@@ -951,6 +939,8 @@ if hasattr(os, "register_at_fork"):
 def _at_exit() -> None:
     global _exiting
     _exiting = True
+    if forks.is_inherited():
+        return
     for core in list(_cores):
         core.close()
 

@@ -44,6 +44,10 @@ def login_source(
 ) -> Callable[[], Dict[str, str]]:
     """Returns a function that makes the headers of the login. Each call reads the password file."""
     env = {name: value for name, value in os.environ.items() if name.startswith("TENURE_")}
+    if token and (user or password):
+        raise InvalidError("use token, or user and password, not both")
+    if password and not (user or env.get("TENURE_USER")):
+        raise InvalidError("password needs a user: set `user` or TENURE_USER")
     return functools.partial(_login_headers, user, password, token, env)
 
 
@@ -63,9 +67,11 @@ def _login_headers(
     file = env.get("TENURE_PASSWORD_FILE")
     if password is None and file:
         try:
-            with open(file, encoding="utf-8") as text:
+            with open(file, encoding="utf-8-sig") as text:
                 password = text.read().rstrip("\r\n")
-        except (OSError, UnicodeError) as error:
+        except UnicodeError:
+            raise InvalidError("TENURE_PASSWORD_FILE is not UTF-8: save it as UTF-8") from None
+        except OSError as error:
             raise InvalidError(f"TENURE_PASSWORD_FILE cannot be read: {error}") from None
     if password is None:
         raise InvalidError(
@@ -82,6 +88,6 @@ def tls_context(cacert: Optional[str], cert: Optional[str], key: Optional[str]) 
             context.load_cert_chain(cert, key)
     except OSError as error:
         raise InvalidError(
-            f"the files for TLS cannot be read (cacert, cert, key): {error}"
+            f"the files for TLS cannot be read (cacert, cert, key) as PEM in UTF-8: {error}"
         ) from None
     return context

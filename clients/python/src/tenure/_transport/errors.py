@@ -14,7 +14,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
+from datetime import timedelta
 from typing import Any, Mapping, Optional
+
+from .clock import Duration
 
 log = logging.getLogger("tenure")
 
@@ -49,7 +52,7 @@ class RetryableError(TenureError):
 
     delay: Optional[float] = None
 
-    def __init__(self, *args: object, delay: Optional[float] = None) -> None:
+    def __init__(self, *args: object, delay: Optional[Duration] = None) -> None:
         super().__init__(*args)
         seconds = _read_delay(delay)
         # A negative delay can be computed from a time that has passed.
@@ -63,21 +66,23 @@ class Snooze(RetryableError):
 
     In the work of a step or of `once`, it also reports that this work has done nothing."""
 
-    def __init__(self, delay: Optional[float] = None) -> None:
+    def __init__(self, delay: Optional[Duration] = None) -> None:
         seconds = _read_delay(delay)
         super().__init__(delay, delay=None if seconds is None else max(seconds, 0))
 
 
-def _read_delay(delay: Optional[float]) -> Optional[float]:
+def _read_delay(delay: Optional[Duration]) -> Optional[float]:
     """Never raises, because that error would leave the outcome of the work unknown."""
     if delay is None:
         return None
 
     with contextlib.suppress(Exception):
-        if float(delay) <= 366 * 86400:
-            return float(delay)
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
+        if seconds <= 366 * 86400:
+            return seconds
 
-    log.warning("the delay `%s` is ignored: use seconds, up to 366 days", message_of(delay))
+    message = "the delay `%s` is ignored: use a number of seconds or a timedelta, up to 366 days"
+    log.warning(message, message_of(delay))
     return None
 
 

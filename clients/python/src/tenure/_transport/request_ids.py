@@ -10,7 +10,7 @@ A number is never used for two changes, and a response that may still be needed 
 from __future__ import annotations
 
 import secrets
-from typing import Any, Dict
+from typing import Any, Dict, Optional
 
 from .threads import mutex
 
@@ -58,13 +58,14 @@ class IdAllocator:
 
     def __init__(self, span: int) -> None:
         self._span = span
-        self._series = Series()
+        self._series: Optional[Series] = None
+        """Created on first use, which may follow a fork without hooks: see `forks.py`."""
         self._mutex = mutex()
 
     def request(self) -> Request:
         with self._mutex:
             # Start a new series, so that a change that stays open does not block later ones.
-            if self._series.next - self._series.oldest() >= self._span:
+            if self._series is None or self._series.next - self._series.oldest() >= self._span:
                 self._series = Series()
             return Request(self, self._series)
 

@@ -10,9 +10,10 @@ import math
 import random
 from typing import TYPE_CHECKING, Any, Callable, Dict, List, Optional, Sequence
 
-from .clock import now
+from .clock import Duration, now
 from .context import BegunWork, current_context, wait_left
 from .dns import LOOKUP_WAIT_MAX, wait_for_any
+from .durations import seconds_of
 from .errors import (
     InvalidError,
     TenureError,
@@ -73,7 +74,7 @@ class Retries:
     def __init__(
         self,
         core: Core,
-        timeout: Optional[float] = None,
+        timeout: Optional[Duration] = None,
         one_try: Optional[float] = None,
         *,
         changes: bool,
@@ -85,9 +86,9 @@ class Retries:
     ) -> None:
         self._core = core
         self._has_own_timeout = timeout is not None
-        self._timeout = core.timeout if timeout is None else timeout
+        self._timeout = core.timeout if timeout is None else seconds_of(timeout, "timeout")
         if not self._timeout > 0:
-            raise InvalidError(f"timeout is {timeout} s: it must be greater than 0")
+            raise InvalidError(f"timeout is {self._timeout:g} s: it must be greater than 0")
 
         # The timeout is enough for three tries, so a silent member does not use it up.
         self._one_try = one_try or max(self._timeout / 3, 0.3)

@@ -33,8 +33,9 @@ from .._once.foreign_errors import ended_other_work, releases_key
 from .._once.keys import is_made_by_mistake
 from .._once.settle import Settler, UnknownAttempt, check_settle
 from .._once.work import Attempt, begin, begin_or_settle, undo
-from .._transport.clock import now
-from .._transport.core import FOREVER_MS, Core, Json, milliseconds
+from .._transport.clock import Duration, now
+from .._transport.core import Core, Json
+from .._transport.durations import milliseconds, retention_ms, seconds_of
 from .._transport.errors import (
     InFlightError,
     InvalidError,
@@ -64,6 +65,7 @@ from .request_identity import (
     scope,
 )
 from .responses import Response, problem, refusal, replay, withheld
+from .routes import check_handler
 
 log = logging.getLogger("tenure")
 
@@ -108,10 +110,10 @@ class Rule:
     caller: Any
     key: Union[str, Callable[[Any], object], None]
     service: Union[str, Callable[[Any], object], None]
-    ttl: float
-    wait: Optional[float]
-    retention: float
-    key_retention: float
+    ttl: Duration
+    wait: Optional[Duration]
+    retention: Duration
+    key_retention: Duration
     max_body: int
     on_unknown: Optional[str]
     settle: Any
@@ -139,17 +141,19 @@ class Rule:
 
         if not self.max_body > 0:
             raise InvalidError(f"max_body is {self.max_body} bytes: it must be greater than 0")
-        key_retention = max(self.key_retention, self.retention)
+        self.wait_seconds = None if self.wait is None else seconds_of(self.wait, "wait")
+        retention = seconds_of(self.retention, "retention")
+        if retention < 60:
+            raise InvalidError(f"retention is {retention:g} s: it must be at least 60")
+        key_retention = max(seconds_of(self.key_retention, "key_retention"), retention)
         self.options = {
             "attempt_ttl_ms": milliseconds(self.ttl, "ttl"),
-            "retention_ms": round(min(self.retention * 1000, FOREVER_MS)),
-            "key_retention_ms": round(min(key_retention * 1000, FOREVER_MS)),
+            "retention_ms": retention_ms(retention, "retention"),
+            "key_retention_ms": retention_ms(key_retention, "key_retention"),
             "on_unknown": self.on_unknown.upper(),
         }
-        if self.retention < 60:
-            raise InvalidError(f"retention is {self.retention} s: it must be at least 60")
 
-        self.service = self.service or os.environ.get("TENURE_SERVICE")
+        self.service = self.service or _service_from_environment()
         if not self.service:
             raise InvalidError(SERVICE_MISSING)
         if not (isinstance(self.service, str) or callable(self.service)):
@@ -162,6 +166,7 @@ class Rule:
 
     def __call__(self, handler: F) -> F:
         install()  # The framework may have been imported after this decorator was created.
+        check_handler(handler)
 
         def serve(*args: Any, **options: Any) -> Any:
             call = Call(self, handler, args, options)
@@ -209,6 +214,17 @@ class Rule:
                 inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
             )
         return signature.replace(parameters=parameters)
+
+
+def _service_from_environment() -> str:
+    name = os.environ.get("TENURE_SERVICE", "")
+    if name != name.strip():
+        raise InvalidError(
+            f"TENURE_SERVICE is {name!r}, so it would not find the keys of {name.strip()!r}: "
+            "remove the space, or save the file that sets it without Windows line ends. If this "
+            f"service has run under that name, pass `service={name!r}` instead"
+        )
+    return name
 
 
 def _is_async(function: object) -> bool:
@@ -517,7 +533,7 @@ class Call:
     ) -> Flow[Union[Attempt, Json]]:
         """Waits while another request has the key. If too many threads wait, the oldest retry gives
         up, because its client has most likely disconnected."""
-        wait = self.rule.wait
+        wait = self.rule.wait_seconds
         deadline = now() + (WAIT if wait is None else wait)
         pause = PAUSE_MIN
         waiters_max = None

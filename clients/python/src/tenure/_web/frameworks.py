@@ -40,6 +40,7 @@ from .exchange import OUTCOME, Exchange
 from .middleware import AsgiExchange, WsgiInput, WsgiMiddleware, serve_asgi
 from .request_identity import Field, Url
 from .responses import OWNER, Response
+from .routes import mark_routes
 
 BODY_IS_GONE = (
     "the request body was consumed before @idempotent could compare it with that of a retry. Read "
@@ -58,7 +59,14 @@ _installing = threading.RLock()
 
 def install() -> None:
     """Wraps the entry points of the frameworks that the program has imported."""
-    for name, wrap in (("flask", _flask), ("django.http", _django), ("starlette", _starlette)):
+    wrappers = {
+        "flask": _flask,
+        "django.http": _django,
+        "ninja": _ninja,
+        "starlette": _starlette,
+        "fastapi": _fastapi,
+    }
+    for name, wrap in wrappers.items():
         with _installing:
             if name in sys.modules and name not in _installed:
                 wrap()
@@ -69,12 +77,28 @@ def _flask() -> None:
     import flask
 
     _wrap_wsgi(flask.Flask)
+    mark_routes(flask.Flask, "add_url_rule")
+    mark_routes(flask.Blueprint, "add_url_rule")
 
 
 def _starlette() -> None:
     from starlette.applications import Starlette
+    from starlette.routing import Router
 
     _wrap_asgi(Starlette)
+    mark_routes(Router, "add_route")
+
+
+def _fastapi() -> None:
+    from fastapi import APIRouter
+
+    mark_routes(APIRouter, "add_api_route")
+
+
+def _ninja() -> None:
+    from ninja import Router
+
+    mark_routes(Router, "add_api_operation")
 
 
 def _django() -> None:
