@@ -93,3 +93,60 @@ test("a refused password is read again from its file", async () => {
   writeFileSync(file, "new secret\n");
   await root.put("colour", "red");
 });
+
+test("files that were saved on Windows work, or the error names their encoding", async () => {
+  const { address, directory, client } = await serve("--auto-tls");
+  const { stdout: pem } = await run(process.env.TENURE as string, ["certs", "ca", "--data-dir", directory]);
+  await client.change("users:add", { name: "root", password: "a long secret", roles: ["root"] });
+  await client.change("access:enable", {});
+
+  const save = (text: string, encoding: BufferEncoding) => {
+    const file = join(directory, `${text.length}.${encoding}`);
+    writeFileSync(file, `\uFEFF${text.replaceAll("\n", "\r\n")}`, encoding);
+    return file;
+  };
+  const connect = (passwordEncoding: BufferEncoding, caEncoding: BufferEncoding) => {
+    process.env.TENURE_PASSWORD_FILE = save("a long secret\n", passwordEncoding);
+    try {
+      return new Client({ endpoints: address, user: "root", tls: { ca: save(pem, caEncoding) } });
+    } finally {
+      delete process.env.TENURE_PASSWORD_FILE;
+    }
+  };
+
+  await connect("utf8", "utf8").put("colour", "red");
+  assert.throws(() => connect("utf16le", "utf8"), /TENURE_PASSWORD_FILE .* utf-8/);
+  assert.throws(() => connect("utf8", "utf16le"), /not PEM text in UTF-8/);
+});
+
+test("every read in an unknown namespace fails, and not as if its object were absent", async () => {
+  const { address } = await serve();
+  const client = new Client({ endpoints: address, namespace: "misspelt" });
+  const [job, registry] = [client.job({ queue: "a", key: "b" }), client.registry()];
+
+  const reads = [
+    () => client.get("a"),
+    () => client.list("a"),
+    () => client.update("a", () => assert.fail("the key was taken for absent")),
+    () => client.watch("a"),
+    () => client.watch("a", { existing: true }),
+    () => client.getLeader("a"),
+    () => client.followLeader("a"),
+    () => client.settings("a", { default: 0 }),
+    () => client.counter("a").get(),
+    () => client.pool("a").available(),
+    () => client.pool("a").take("b"),
+    () => client.schedule("a").get(),
+    () => client.read("queues"),
+    () => client.job("1-0").status(),
+    () => job.status(),
+    () => job.result({ wait: Infinity }),
+    () => registry.find("a"),
+    () => registry.follow("a"),
+    () => client.worker("a", () => {}),
+  ];
+
+  for (const read of reads) {
+    await assert.rejects(read, { name: "RefusedError", code: "NOT_FOUND", message: /unknown namespace `misspelt`/ });
+  }
+});

@@ -238,6 +238,15 @@ describe("a bad version", { concurrency: true }, () => {
     await assert.rejects(lost.settings("misplaced", { default: 0 }), /unknown namespace/);
   });
 
+  test("a byte order mark is dropped", async () => {
+    await client.change("configs:publish", { key: "marked", content: '\uFEFF{"rate": 1}\r\n' });
+
+    using plain = await client.settings("marked");
+    using parsed = await client.settings("marked", { parse: JSON.parse });
+
+    assert.deepEqual([plain.value, parsed.value], [{ rate: 1 }, { rate: 1 }]);
+  });
+
   test("content that is not UTF-8 is refused", async () => {
     await client.change("configs:publish", { key: "binary", content_bytes: "/w==" });
 

@@ -17,7 +17,7 @@
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
 import { currentOwner, type LeaseOwner } from "../transport/context.js";
-import { FencedError, isTemporary, LostError, NotFoundError, refused } from "../transport/errors.js";
+import { isTemporary, LostError, RefusedError, refused } from "../transport/errors.js";
 import { sleep } from "../transport/signals.js";
 import { clearTimeout, setTimeout } from "../transport/timers.js";
 import { BackupRenewal } from "./renewal-thread.js";
@@ -336,7 +336,7 @@ export class Lease {
   }
 
   #endIfRefused(error: unknown): void {
-    if (error instanceof FencedError || error instanceof NotFoundError) this.end(error.message);
+    if (error instanceof RefusedError && ["FENCED", "NOT_FOUND"].includes(error.code)) this.end(error.message);
   }
 
   #sleep(ms: number): Promise<void> {

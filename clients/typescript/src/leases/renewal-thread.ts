@@ -407,7 +407,7 @@ function reloadIfRefused({ passwordFile, targets }, response) {
   if (response?.code !== "UNAUTHENTICATED" || !passwordFile) return;
 
   try {
-    const password = readFileSync(passwordFile.path, "utf8").replace(/[\\r\\n]+$/, "");
+    const password = new TextDecoder().decode(readFileSync(passwordFile.path)).replace(/[\\r\\n]+$/, "");
     const authorization = "Basic " + Buffer.from(passwordFile.user + ":" + password).toString("base64");
     for (const { headers } of targets) headers.authorization = authorization;
   } catch {

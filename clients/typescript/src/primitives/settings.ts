@@ -145,8 +145,7 @@ class SettingSource<T> implements Source<T> {
     try {
       ({ version } = await read<{ version: PublishedVersion }>("/v1/configs:get", body));
     } catch (error) {
-      const isKeyMissing = error instanceof NotFoundError && error.facts.namespace === undefined;
-      if (!isKeyMissing) throw error;
+      if (!(error instanceof NotFoundError)) throw error;
       this.#noteMissing(error);
       return false;
     }
@@ -176,8 +175,10 @@ class SettingSource<T> implements Source<T> {
     return true;
   }
 
-  #parse({ content, content_bytes }: PublishedVersion): T {
-    if (content_bytes) throw new Error("it is not valid UTF-8");
+  #parse(version: PublishedVersion): T {
+    if (version.content_bytes) throw new Error("it is not valid UTF-8");
+    // Editors on Windows begin a file with a byte order mark, which `JSON.parse` refuses.
+    const content = version.content.replace(/^\uFEFF/, "");
 
     const { parse, default: example } = this.#options;
     if (parse === undefined) return parseLike(example, content) as T;

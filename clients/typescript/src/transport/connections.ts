@@ -492,7 +492,10 @@ function certificates({ ca, cert, key }: TlsOptions): tls.SecureContextOptions {
   const read = (text: string | undefined): string | undefined => {
     if (text === undefined || text.includes("-----BEGIN")) return text;
     try {
-      return readFileSync(text, "utf8");
+      const pem = readFileSync(text, "utf8");
+      // Node.js would ignore such a `ca`, and then blame the server's certificate.
+      if (!pem.includes("-----BEGIN")) throw new Error(`${text} is not PEM text in UTF-8`);
+      return pem;
     } catch (error) {
       throw new InvalidError(`tls: a certificate cannot be read: ${(error as Error).message}`);
     }

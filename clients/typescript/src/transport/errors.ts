@@ -228,7 +228,10 @@ export class HeldError extends RefusedError {
   }
 }
 
-/** The object that the call refers to does not exist. */
+/**
+ * The object that the call refers to does not exist. An unknown namespace throws a plain
+ * `RefusedError` with the same code, so that no caller takes it for an absent object.
+ */
 export class NotFoundError extends RefusedError {}
 /** The object has a different version or value than the call expects. Read it again. */
 export class ConflictError extends RefusedError {}
@@ -286,6 +289,7 @@ const KINDS: Record<string, typeof RefusedError> = {
 
 /** @internal Creates the error for a refusal. */
 export function refused(problem: Problem): RefusedError {
+  if (problem.code === "NOT_FOUND" && problem.facts.namespace !== undefined) return new RefusedError(problem);
   return new (KINDS[problem.code] ?? RefusedError)(problem);
 }
 

@@ -76,7 +76,8 @@ function authorization({ user, password, token }: Credentials, file: string | un
 
 function readPassword(file: string): string {
   try {
-    return readFileSync(file, "utf8").replace(/[\r\n]+$/, "");
+    // The decoder drops a byte order mark, and refuses UTF-16.
+    return new TextDecoder("utf-8", { fatal: true }).decode(readFileSync(file)).replace(/[\r\n]+$/, "");
   } catch (error) {
     throw new InvalidError(`TENURE_PASSWORD_FILE cannot be read: ${(error as Error).message}`);
   }
