@@ -58,7 +58,7 @@ func TestTheOutboxRefusesABadJobBeforeItTouchesTheDatabase(t *testing.T) {
 		"key":               {add("mails", "", IdempotencyKey(""))},
 		"OutboxTx is empty": {client.AddToOutbox(t.Context(), OutboxTx{}, "mails", nil)},
 		"use IdempotencyKey": {
-			add("mails", "", MergeKey("index")), add("mails", "", MergeUntilDone()), add("mails", "", OnDuplicateError()),
+			add("mails", "", MergeKey("index")), add("mails", "", IdempotencyKey(7), OnDuplicateError()),
 		},
 	} {
 		for _, err := range errs {

@@ -83,17 +83,28 @@ func Priority(priority int) JobOption { return Fields{"priority": priority} }
 
 func newJob(payload []byte, options []JobOption) (Fields, error) {
 	o, err := collect(options)
-	return o.job(payload), err
+	if err != nil {
+		return nil, err
+	}
+	return o.job(payload)
 }
 
-func (o options) job(payload []byte) Fields {
+func (o options) job(payload []byte) (Fields, error) {
+	isMerged := o.fields["merge_key"] != nil
+	switch {
+	case !isMerged && o.fields["merge_scope"] != nil:
+		return nil, invalid("MergeUntilDone has no effect without MergeKey")
+	case !isMerged && o.fields["key"] == nil && o.fields["on_duplicate"] != nil:
+		return nil, invalid("the OnDuplicate options have no effect without IdempotencyKey or MergeKey")
+	}
+
 	if o.retention > 0 {
 		o.fields["retention_ms"] = o.retention.Milliseconds()
 	}
-	if o.fields["merge_key"] != nil && o.fields["merge_scope"] == nil {
+	if isMerged && o.fields["merge_scope"] == nil {
 		o.fields["merge_scope"] = "UNTIL_STARTED"
 	}
-	return o.fields.set("payload", payload)
+	return o.fields.set("payload", payload), nil
 }
 
 // Enqueue adds a job to a queue. If the queue does not exist, it is created. With IdempotencyKey or
@@ -143,9 +154,19 @@ func TenantInFlight(jobs int) QueueOption { return Fields{"tenant_in_flight": jo
 
 // Backoff is the pause after a job's first failure, by default 5 s. It doubles after each further
 // failure, up to longest: by default an hour, and at most a day.
-func Backoff(first, longest time.Duration) QueueOption {
-	return Fields{"backoff_first_ms": first.Milliseconds(), "backoff_max_ms": longest.Milliseconds()}
+func Backoff(first, longest time.Duration) QueueOption { return backoff{first, longest} }
+
+type backoff struct{ first, longest time.Duration }
+
+func (b backoff) apply(o *options) error {
+	if lacksUnit(b.first) || lacksUnit(b.longest) {
+		return invalid("a Backoff of %v to %v is too short: write tenure.Backoff(5*time.Second, time.Hour)",
+			b.first, b.longest)
+	}
+	return Fields{"backoff_first_ms": b.first.Milliseconds(), "backoff_max_ms": b.longest.Milliseconds()}.apply(o)
 }
+
+func (backoff) forQueue() {}
 
 // DoneMax is how many done jobs and their results are kept: by default 10,000, at most 1,000,000.
 func DoneMax(jobs int) QueueOption { return Fields{"done_max": jobs} }

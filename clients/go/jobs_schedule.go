@@ -51,7 +51,12 @@ func (s Schedule) Put(ctx context.Context, calendar, queue string, payload []byt
 	if err != nil {
 		return err
 	}
-	body := Fields{"name": s.name, "calendar": calendar, "queue": queue, "job": o.job(payload)}
+	job, err := o.job(payload)
+	if err != nil {
+		return err
+	}
+
+	body := Fields{"name": s.name, "calendar": calendar, "queue": queue, "job": job}
 	return s.client.Change(ctx, "schedules:put", body.with(o.schedule), nil)
 }
 

@@ -199,6 +199,9 @@ func (w *Worker) validate() error {
 		return invalid("a worker needs Concurrency >= 1, Visibility >= 1s and Grace >= 0, not %d, %v and %v",
 			w.concurrency, w.visibility, w.grace)
 	}
+	if lacksUnit(w.grace) {
+		return invalid("a Grace of %v is too short: write tenure.Grace(30 * time.Second)", w.grace)
+	}
 	if w.jobTimeout != 0 && w.jobTimeout < time.Millisecond {
 		return invalid("JobTimeout must be at least 1ms, or 0 for no limit, not %v: "+
 			"write tenure.JobTimeout(10 * time.Minute)", w.jobTimeout)

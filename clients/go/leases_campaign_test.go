@@ -264,7 +264,7 @@ func TestAMistakeEndsACampaignThatNoServerHasAccepted(t *testing.T) {
 
 	client := connect(t)
 	client.namespace = "missing"
-	wants(t, startCandidate(t, client, unique()).result(t), ErrNotFound)
+	wants(t, startCandidate(t, client, unique()).result(t), ErrInvalid)
 }
 
 func TestACampaignOutlastsOtherRefusalsAndWarnsOnceForEachReason(t *testing.T) {

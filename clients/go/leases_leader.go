@@ -2,6 +2,7 @@ package tenure
 
 import (
 	"context"
+	"errors"
 	"fmt"
 )
 
@@ -58,7 +59,7 @@ func readLeader(ctx context.Context, read readFunc, name string) (*LeaderInfo, e
 		}
 	}
 	body := Fields{"name": name, "waiters_limit": 1, "events_limit": 0}
-	if err := read(ctx, "locks:get", body, &reply); err != nil && !isMissingObject(err) {
+	if err := read(ctx, "locks:get", body, &reply); err != nil && !errors.Is(err, ErrNotFound) {
 		return nil, err
 	}
 

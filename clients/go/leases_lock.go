@@ -58,6 +58,9 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 type lockOption Fields
 
 func (l lockOption) apply(o *options) error {
+	if l["mode"] != nil && o.fields["mode"] != nil {
+		return invalid("a lock takes only one Shared or Permits option")
+	}
 	maps.Copy(o.fields, l)
 	return nil
 }

@@ -128,6 +128,10 @@ func IfVersion(version uint64) PutOption { return expect("version", version) }
 
 func expect(field string, number uint64) PutOption {
 	return func(body Fields) error {
+		if body["expect"] != nil {
+			return invalid("a change takes only one IfRevision or IfVersion: use a Transaction for several conditions")
+		}
+
 		body["expect"] = Fields{field: number}
 		if number == 0 {
 			body["expect"] = Fields{"absent": true}

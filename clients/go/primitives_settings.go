@@ -192,7 +192,7 @@ func (s *settingsSource[T]) fetch(ctx context.Context, read readFunc, _ bool) (r
 	}
 	body := Fields{"key": s.key, "instance": or(s.instance, hostname()), "labels": s.labels}
 	err := read(ctx, "configs:get", body, &reply)
-	if isMissingObject(err) {
+	if errors.Is(err, ErrNotFound) {
 		return reading[T]{staleness: s.noteDeletion()}, nil
 	}
 	if err != nil {

@@ -31,6 +31,7 @@ func decodeSettings[T any](content string, initial T) (value T, unknownFields []
 	if !utf8.ValidString(content) {
 		return value, nil, errors.New("it is not valid UTF-8")
 	}
+	content = strings.TrimPrefix(content, byteOrderMark)
 	if text, isText := any(&value).(*string); isText {
 		*text = content
 		return value, nil, nil

@@ -155,8 +155,8 @@ func TestTheStartDependsOnTheServerAndTheFile(t *testing.T) {
 		"acceptable, file":   {has(`{"rate": 1}`), true, 1, nil, ""},
 		"refused, file":      {has(`null`), true, fromFile, ErrInvalid, "the program uses version 9"},
 		"refused":            {has(`null`), false, fails, ErrInvalid, ""},
-		"no namespace, file": {hasNoNamespace, true, fromFile, ErrNotFound, `ERROR msg="tenure: cannot follow`},
-		"no namespace":       {hasNoNamespace, false, fails, ErrNotFound, ""},
+		"no namespace, file": {hasNoNamespace, true, fromFile, ErrInvalid, `ERROR msg="tenure: cannot follow`},
+		"no namespace":       {hasNoNamespace, false, fails, ErrInvalid, ""},
 		"no version, file":   {hasNoVersion, true, fromFile, ErrNotFound, "To use the default, remove the file"},
 		"no version":         {hasNoVersion, false, defaultLimits.Rate, nil, ""},
 		"outage, file":       {isDown, true, fromFile, ErrUnavailable, `WARN msg="tenure: cannot follow`},
@@ -272,4 +272,12 @@ func TestAnUnusableLastKnownFileIsIgnoredWithAWarning(t *testing.T) {
 			log.wants(t, "cannot be read", 1)
 		})
 	}
+}
+
+func TestAByteOrderMarkIsDropped(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	publish(t, client, key, "\uFEFF{\"Rate\": 1}\r\n")
+
+	awaitLimits(t, followLimits(t, client, key), 1, nil)
 }

@@ -2,6 +2,7 @@ package tenure
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 )
@@ -128,4 +129,26 @@ func TestKeysEndWithTheirSession(t *testing.T) {
 	wants(t, b.Check(), ErrLost)
 	_, err = client.Get(ctx, "workers/7")
 	wants(t, err, ErrNotFound)
+}
+
+func TestAnOptionThatWouldHaveNoEffectIsRefused(t *testing.T) {
+	t.Parallel()
+	client, ctx, name := connect(t), t.Context(), unique()
+
+	for index, err := range []error{
+		errorOf(client.Put(ctx, name, "1", IfRevision(5), IfVersion(0))),
+		errorOf(client.Lock(ctx, name, Shared(), Permits(1, 2))),
+		errorOf(client.Enqueue(ctx, name, nil, MergeUntilDone())),
+		errorOf(client.Enqueue(ctx, name, nil, OnDuplicateError())),
+		errorOf(client.Enqueue(ctx, name, nil, ExpireAfter(60))),
+		errorOf(client.Enqueue(ctx, name, nil, KeyRetention(time.Hour))),
+		errorOf(client.Transaction().Then(OpEnqueue(name, nil, OnDuplicateError())).Commit(ctx)),
+		client.Schedule(name).Put(ctx, "@daily", name, nil, MergeUntilDone()),
+		client.ConfigureQueue(ctx, name, Backoff(5, 60)),
+		client.Worker(name, nil, Grace(30)).Run(ctx),
+	} {
+		if !errors.Is(err, ErrInvalid) {
+			t.Errorf("call %d: %v", index, err)
+		}
+	}
 }

@@ -116,7 +116,7 @@ func OpAdd(counter Counter, delta int64, bounds ...Bound) Op {
 func OpEnqueue(queue string, payload []byte, options ...JobOption) Op {
 	job, err := newJob(payload, options)
 	if err != nil {
-		job["key"] = invalidField{err}
+		job = Fields{"key": invalidField{err}}
 	}
 	return Op{"job_enqueue": Fields{"queue": queue, "jobs": []Fields{job}}}
 }

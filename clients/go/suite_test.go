@@ -136,6 +136,8 @@ func wants(t *testing.T, err, target error) {
 	}
 }
 
+func errorOf[T any](_ T, err error) error { return err }
+
 // eventually waits until a condition holds. A busy machine may need a while.
 func eventually(t *testing.T, description string, happened func() bool) {
 	t.Helper()

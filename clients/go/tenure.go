@@ -25,6 +25,8 @@ package tenure
 // together.
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -190,7 +192,7 @@ func tlsConfig(given *tls.Config) (*tls.Config, error) {
 	}
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if authorities != "" {
-		text, err := os.ReadFile(authorities)
+		text, err := readPEM(authorities)
 		if err != nil {
 			return nil, fmt.Errorf("tenure: TENURE_CACERT: %w", err)
 		}
@@ -200,11 +202,30 @@ func tlsConfig(given *tls.Config) (*tls.Config, error) {
 		}
 	}
 	if cert != "" {
-		pair, err := tls.LoadX509KeyPair(cert, or(os.Getenv("TENURE_CERT_KEY"), cert))
+		pair, err := readKeyPair(cert, or(os.Getenv("TENURE_CERT_KEY"), cert))
 		if err != nil {
 			return nil, fmt.Errorf("tenure: TENURE_CERT and TENURE_CERT_KEY: %w", err)
 		}
 		config.Certificates = []tls.Certificate{pair}
 	}
 	return config, nil
+}
+
+func readKeyPair(certFile, keyFile string) (tls.Certificate, error) {
+	cert, certErr := readPEM(certFile)
+	key, keyErr := readPEM(keyFile)
+	if err := cmp.Or(certErr, keyErr); err != nil {
+		return tls.Certificate{}, err
+	}
+	return tls.X509KeyPair(cert, key)
+}
+
+// readPEM drops byte order marks, because encoding/pem would skip the block after each one. Files
+// that were concatenated have several.
+func readPEM(file string) ([]byte, error) {
+	text, err := os.ReadFile(file)
+	if err == nil && !bytes.Contains(text, []byte("-----BEGIN")) {
+		return nil, fmt.Errorf("%s is not PEM text in UTF-8 (%w)", file, ErrInvalid)
+	}
+	return bytes.ReplaceAll(text, []byte(byteOrderMark), nil), err
 }

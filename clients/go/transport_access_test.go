@@ -7,10 +7,12 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
+	"errors"
 	"math/big"
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -133,4 +135,72 @@ func TestARefusedPasswordIsReadAgainFromItsFile(t *testing.T) {
 
 	check(t, os.WriteFile(file, []byte("new secret\n"), 0o600))
 	check(t, put())
+}
+
+// saveOnWindows gives an ASCII file a byte order mark and CRLF, and returns its copy in UTF-16.
+func saveOnWindows(t *testing.T, file string) (utf16File string) {
+	text, err := os.ReadFile(file)
+	check(t, err)
+	lines := strings.ReplaceAll(string(text), "\n", "\r\n")
+
+	check(t, os.WriteFile(file, []byte("\uFEFF"+lines), 0o600))
+	wide := "\xff\xfe" + strings.Join(strings.Split(lines, ""), "\x00") + "\x00"
+	check(t, os.WriteFile(file+".utf16", []byte(wide), 0o600))
+	return file + ".utf16"
+}
+
+func TestFilesFromWindowsWorkOrTheErrorNamesTheirEncoding(t *testing.T) {
+	authority, _, own := certificates(t)
+	plain, password := connectWithPasswordFile(t, "a secret")
+	options := Options{Endpoints: plain.endpoints, User: "root", Timeout: member.Timeout}
+
+	for name, file := range map[string]string{"TENURE_CACERT": authority, "TENURE_CERT": own, "TENURE_PASSWORD_FILE": password} {
+		t.Setenv(name, saveOnWindows(t, file))
+		if _, err := New(options); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "UTF-8") {
+			t.Errorf("%s in UTF-16: %v", name, err)
+		}
+		t.Setenv(name, file)
+	}
+
+	client, err := New(options)
+	check(t, err)
+	defer client.Close()
+	_, err = client.Put(t.Context(), "access", "1")
+	check(t, err)
+}
+
+func TestEveryReadInAnUnknownNamespaceFailsAndNotAsIfItsObjectWereAbsent(t *testing.T) {
+	t.Parallel()
+	client, err := New(Options{Endpoints: []string{address}, Namespace: "misspelt", Timeout: member.Timeout})
+	check(t, err)
+	defer client.Close()
+	ctx, job := t.Context(), client.JobByKey("a", "b")
+	unchanged := func(Record) (string, error) { return "", errors.New("the key was taken for absent") }
+	_, _, leaderErr := client.GetLeader(ctx, "a")
+
+	for index, err := range []error{
+		leaderErr,
+		errorOf(client.Get(ctx, "a")),
+		errorOf(client.List(ctx, "a")),
+		errorOf(client.Update(ctx, "a", unchanged)),
+		errorOf(client.Watch(ctx, "a")),
+		errorOf(client.Watch(ctx, "a", Existing())),
+		errorOf(client.FollowLeader(ctx, "a")),
+		errorOf(FollowSettings(ctx, client, "a", defaultLimits)),
+		errorOf(client.Counter("a").Get(ctx)),
+		errorOf(client.Pool("a").Available(ctx)),
+		errorOf(client.Pool("a").Take(ctx, "b", 1)),
+		errorOf(client.Schedule("a").Get(ctx)),
+		errorOf(client.Job("1-0").Status(ctx)),
+		errorOf(job.Status(ctx)),
+		job.Result(ctx, nil, Forever),
+		errorOf(client.Registry().Find(ctx, "a")),
+		errorOf(client.Registry().Follow(ctx, "a")),
+		client.Read(ctx, "queues", nil, nil),
+		client.Worker("a", nil).Run(ctx),
+	} {
+		if !errors.Is(err, ErrInvalid) || errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "misspelt") {
+			t.Errorf("read %d: %v", index, err)
+		}
+	}
 }

@@ -108,7 +108,8 @@ type RefusedError struct {
 // Error returns the detail and the code.
 func (r *RefusedError) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }
 
-// Is makes errors.Is(err, ErrHeld) true for a refusal with that code.
+// Is makes errors.Is(err, ErrHeld) true for a refusal with that code. An unknown namespace has the
+// code NOT_FOUND, but matches ErrInvalid instead, so that no caller takes it for an absent object.
 func (r *RefusedError) Is(target error) bool {
 	switch target {
 	case errUndecided:
@@ -117,6 +118,10 @@ func (r *RefusedError) Is(target error) bool {
 		return isAny(r.Code, ErrInFlight, ErrQuota, ErrRateLimited) && r.Facts["step"] != ""
 	case errStepUnknown:
 		return r.Code == ErrNeedsReconcile && r.Facts["step"] != ""
+	}
+
+	if r.Code == ErrNotFound && r.Facts["namespace"] != "" {
+		return target == ErrInvalid
 	}
 	return target == r.Code
 }
@@ -230,12 +235,6 @@ func obstacleOf(err error) Code {
 		return ErrNoQuorum // all outages are one reason
 	}
 	return ""
-}
-
-// isMissingObject reports whether the object of a call does not exist, although its namespace does.
-func isMissingObject(err error) bool {
-	refused := finalRefusal(err)
-	return refused != nil && refused.Code == ErrNotFound && refused.Facts["namespace"] == ""
 }
 
 func isAny(err error, codes ...Code) bool {

@@ -8,10 +8,14 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 )
 
 // passwordRefreshPause is the least time between two refreshes of the password.
 const passwordRefreshPause = 2 * time.Second
+
+// byteOrderMark begins the text files of many editors on Windows.
+const byteOrderMark = "\uFEFF"
 
 var errPasswordChanged = errors.New("the password has changed")
 
@@ -44,8 +48,11 @@ func (l *login) readFile() error {
 	if err != nil {
 		return fmt.Errorf("tenure: TENURE_PASSWORD_FILE: %w", err)
 	}
+	if !utf8.Valid(text) {
+		return invalid("TENURE_PASSWORD_FILE: %s is not UTF-8 text", l.file)
+	}
 
-	password := strings.TrimRight(string(text), "\r\n")
+	password := strings.TrimRight(strings.TrimPrefix(string(text), byteOrderMark), "\r\n")
 	if password == "" {
 		return noPassword(l.user)
 	}

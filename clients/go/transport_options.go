@@ -87,6 +87,9 @@ func collect[O option](all []O) (options, error) {
 	return o, nil
 }
 
+// lacksUnit reports whether a duration looks like a bare number, which counts nanoseconds.
+func lacksUnit(duration time.Duration) bool { return duration > 0 && duration < time.Millisecond }
+
 // TTL is how long others must wait if this process dies: by default 15 s, and a minute for Reserve.
 // It is renewed while the work runs.
 type TTL time.Duration
@@ -117,7 +120,7 @@ const Forever = Wait(1<<63 - 1)
 
 func (w Wait) apply(o *options) error {
 	wait := time.Duration(w)
-	if wait < 0 || wait > 0 && wait < time.Millisecond {
+	if wait < 0 || lacksUnit(wait) {
 		return invalid("a wait of %v is too short: write tenure.Wait(10 * time.Second)", wait)
 	}
 	o.wait = wait
