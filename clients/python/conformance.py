@@ -157,8 +157,12 @@ def timeout(a: Args) -> Optional[float]:
     return a["timeout_ms"] / 1000 if "timeout_ms" in a else None
 
 
+def client_of(a: Args) -> tenure.Client:
+    return tenure.Client(namespace=a["namespace"]) if "namespace" in a else client
+
+
 def get(a: Args) -> Any:
-    record = client.get(a["key"])
+    record = client_of(a).get(a["key"])
     return {"value": record and record.text, "revision": record.revision if record else 0}
 
 
@@ -358,6 +362,10 @@ class Step:
             return self.job.step(a["name"], self.call_keyed, on_unknown="retry", ttl=600)
         if "keyed" in a:
             return self.call_keyed()
+        if "keyless" in a and a.get("inside") == "step":
+            return self.job.step(a["name"], self.call_keyless, on_unknown="retry", ttl=600)
+        if "keyless" in a:
+            return self.call_keyless()
 
         call = self.wait if is_wait(a) else self.step
         if a.get("inside") == "step":
@@ -406,6 +414,12 @@ class Step:
             self.client.pool("stock").take(key)
         else:
             self.client.reserve("stock", key=key, ttl=600).confirm()
+
+    def call_keyless(self, attempt: object = None) -> None:
+        if self.a["keyless"] == "enqueue":
+            self.client.enqueue("mails", self.a["name"])
+        else:
+            self.client.counter(self.a["name"]).add()
 
     def work(self, attempt: tenure.Attempt) -> object:
         a = self.a
@@ -478,6 +492,10 @@ class AsyncStep:
             return await self.job.step(a["name"], self.call_keyed, on_unknown="retry", ttl=600)
         if "keyed" in a:
             return await self.call_keyed()
+        if "keyless" in a and a.get("inside") == "step":
+            return await self.job.step(a["name"], self.call_keyless, on_unknown="retry", ttl=600)
+        if "keyless" in a:
+            return await self.call_keyless()
 
         call = self.wait if is_wait(a) else self.step
         if a.get("inside") == "step":
@@ -535,6 +553,12 @@ class AsyncStep:
         else:
             hold = await self.client.reserve("stock", key=key, ttl=600)
             await hold.confirm()
+
+    async def call_keyless(self, attempt: object = None) -> None:
+        if self.a["keyless"] == "enqueue":
+            await self.client.enqueue("mails", self.a["name"])
+        else:
+            await self.client.counter(self.a["name"]).add()
 
     async def work(self, attempt: tenure.Attempt) -> object:
         a = self.a
@@ -622,6 +646,7 @@ def step_options(a: Args) -> Args:
         "fails_with": declared(a),
         "settle": settle_at(a.get("settle")),
         "ttl": a.get("ttl_ms", 600_000) / 1000,
+        "inserted": a.get("inserted", False),
     }
 
 
@@ -968,7 +993,7 @@ def settings(a: Args) -> Following:
             raise ValueError(f"{text} is more than {a['max']}")
         return text
 
-    source = tenure.Client(namespace=a["namespace"]) if "namespace" in a else client
+    source = client_of(a)
     start = functools.partial(
         source.settings,
         a["name"],
@@ -1025,7 +1050,7 @@ def next_event(watch: tenure.Watch, a: Args) -> Any:
 
 
 def get_schedule(a: Args) -> Any:
-    info = client.schedule(a["name"]).get()
+    info = client_of(a).schedule(a["name"]).get()
     return {name: getattr(info, name, None) for name in ("calendar", "queue", "paused")}
 
 

@@ -6,5 +6,4 @@ def collect(job: tenure.Job) -> None:
     charge(job.json()["order"], job.effect_key)
 
 
-tenure.exit_on_sigterm()
 tenure.worker("charges", collect, job_timeout=60).run()

@@ -34,5 +34,4 @@ def checkout(job: tenure.Job) -> str:
     return "paid"
 
 
-tenure.exit_on_sigterm()
 tenure.worker("checkouts", checkout).run()

@@ -30,5 +30,4 @@ def bill(job: tenure.Job) -> None:
         db.execute("update invoice set is_paid = true where id = ?", [job.text])
 
 
-tenure.exit_on_sigterm()
 tenure.worker({"months": bill_month, "invoices": bill}, concurrency=4).run()

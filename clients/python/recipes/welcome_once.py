@@ -9,5 +9,4 @@ def welcome(job: tenure.Job) -> None:
             db.execute("insert into credit values (?, 500)", [job.text])
 
 
-tenure.exit_on_sigterm()
 tenure.worker("customers", welcome).run()

@@ -10,5 +10,4 @@ def mail(job: tenure.Job) -> None:
     job.step("mail", send)
 
 
-tenure.exit_on_sigterm()
 tenure.worker("mails", mail, concurrency=4).run()

@@ -112,7 +112,7 @@ def test_the_worker_survives_a_lost_connection_and_stops_on_sigterm(
             worker.terminate()
         job.result(wait=SOON)
 
-    assert worker.wait(SOON) == 128 + signal.SIGTERM
+    assert worker.wait(SOON) == -signal.SIGTERM
     assert confirmed() == 1
 
 

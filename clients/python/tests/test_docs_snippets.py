@@ -280,7 +280,7 @@ def test_keys_and_merge_keys_add_no_second_job(tenure_server: Server) -> None:
         run_example(JOBS, "merge_key")
 
     assert count_jobs(tenure_server, "invoices", "ready") == 1
-    assert count_jobs(tenure_server, "indexes", "scheduled", "ready") == 1
+    assert count_jobs(tenure_server, "prices", "scheduled", "ready") == 1
 
 
 def test_a_higher_priority_runs_first() -> None:
@@ -357,8 +357,9 @@ def test_a_handle_reads_wakes_and_cancels_its_job(capsys: pytest.CaptureFixture[
 
 @pytest.fixture
 def sigterm() -> Iterator[None]:
-    """Keeps SIGTERM from killing this process if an example does not handle it."""
-    previous = signal.signal(signal.SIGTERM, lambda *_: pytest.fail("SIGTERM is not handled"))
+    """Keeps SIGTERM from killing this process once the worker has stopped."""
+    previous = signal.getsignal(signal.SIGTERM)
+    tenure.exit_on_sigterm()
     yield
     signal.signal(signal.SIGTERM, previous)
 

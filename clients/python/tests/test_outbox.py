@@ -464,7 +464,6 @@ def test_a_keyed_row_counts_before_a_wait(
             tenure.add_to_outbox(tx, "mails", "", **options)
 
     def handle(job: tenure.Job) -> None:
-        add()
         job.step("inside", lambda step: add(key=1))
         job.sleep("allowed", 0)
         add(key=1)

@@ -900,3 +900,24 @@ def test_a_handler_that_is_no_function_is_refused_before_it_uses_attempts(
 
     with pytest.raises(tenure.InvalidError, match="the handler is a str"):
         client.worker(handlers)
+
+
+@pytest.mark.parametrize("on_duplicate, price", [("replace", "12"), ("return", "10")])
+def test_a_merge_must_say_which_payload_wins(
+    client: tenure.Client, name: str, on_duplicate: Any, price: str
+) -> None:
+    for enqueue in (client.enqueue, tenure.Transaction().enqueue):
+        with pytest.raises(tenure.InvalidError, match=f'on_duplicate="{on_duplicate}"'):
+            enqueue(name, 0, merge_key="lamp")
+
+    for payload in (10, 12):
+        job = client.enqueue(name, payload, merge_key="lamp", on_duplicate=on_duplicate)
+
+    assert read_job(client, job.id)["payload"] == price
+
+
+def test_a_merge_needs_no_choice_if_its_payloads_cannot_differ(
+    client: tenure.Client, name: str
+) -> None:
+    assert len({client.enqueue(name, empty, merge_key=1).id for empty in ("", b"", None)}) == 1
+    client.schedule(name).put("@yearly", name, "products", merge_key="products")

@@ -231,7 +231,7 @@ def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> No
     second.send_signal(signal.SIGTERM)
     until(lambda: client.read("queues:get", {"name": "mails"})["queue"]["receivers"] == "0")
     programs.resume(second)
-    assert second.wait(SOON) == 128 + signal.SIGTERM
+    assert second.wait(SOON) == -signal.SIGTERM
     await_state(client, job, "done")
     assert programs.lines("mails.log") == [name, other]
 
@@ -249,7 +249,7 @@ def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> N
     second = programs.start(recipe("welcome_once"))
     await_state(client, job, "done")
     second.terminate()
-    assert second.wait(SOON) == 128 + signal.SIGTERM
+    assert second.wait(SOON) == -signal.SIGTERM
     assert db.execute("select * from credit").fetchall() == [(name, 500)]
     db.close()
 

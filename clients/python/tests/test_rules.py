@@ -267,7 +267,9 @@ def test_a_repeat_that_gets_a_dead_job_is_logged(
             assert ("has this key, and is dead" in caplog.text) == is_repeat
 
 
-@pytest.mark.parametrize("options", [{"key": 7, "key_retention": math.inf}, {"merge_key": 7}])
+@pytest.mark.parametrize(
+    "options", [{"key": 7, "key_retention": math.inf}, {"merge_key": 7, "on_duplicate": "return"}]
+)
 def test_a_transaction_enqueues_one_job_for_a_key(
     client: tenure.Client, name: str, options: Any
 ) -> None:

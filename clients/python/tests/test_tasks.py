@@ -90,7 +90,9 @@ def test_a_cancelled_wait_loses_no_event(server: Server, name: str) -> None:
 
 def test_job_options_also_apply_in_a_transaction(client: tenure.Client, name: str) -> None:
     tomorrow = datetime.now(timezone.utc) + timedelta(days=1)
-    id = client.enqueue(name, "old", merge_key="m", at=tomorrow, tenant="ann").id
+    id = client.enqueue(
+        name, "old", merge_key="m", on_duplicate="return", at=tomorrow, tenant="ann"
+    ).id
     replace = tenure.Transaction().enqueue(name, "new", merge_key="m", on_duplicate="replace")
     client.transaction(replace)
     job = client.read("jobs:get", {"id": id})["job"]

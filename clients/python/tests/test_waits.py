@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, List
+from typing import Any, Callable, Dict, List
 from unittest.mock import Mock
 
 import pytest
 import tenure
-from conftest import Network
+from conftest import Network, guard_sql
 from patience import LONG, SOON, skip, until
 from tenure import testing
 from tenure._jobs import attempt
@@ -107,13 +109,87 @@ def test_a_keyed_job_in_a_transaction_counts_before_a_wait(
     client: tenure.Client, name: str
 ) -> None:
     def handle(job: tenure.Job) -> None:
-        client.transaction(tenure.Transaction().enqueue(f"{name}-mails", "", merge_key=1))
-        job.sleep("allowed", 0)
         client.transaction(tenure.Transaction().enqueue(f"{name}-mails", "", key=1))
         job.sleep("refused", 0)
 
     with pytest.raises(tenure.JobFailedError, match="`refused` follows `enqueue` with a key"):
         outcome(client, name, handle)
+
+
+def add_to_outbox(queue: str) -> None:
+    with contextlib.closing(sqlite3.connect(":memory:")) as db:
+        db.executescript(guard_sql("sqlite"))
+        tenure.add_to_outbox(db, queue, "")
+
+
+CHANGES: Dict[str, Callable[[tenure.Client, str], object]] = {
+    "enqueue": lambda client, name: client.enqueue(name, ""),
+    "merge key": lambda client, name: client.enqueue(name, "", merge_key=1),
+    "outbox": lambda client, name: add_to_outbox(name),
+    "add": lambda client, name: client.counter(name).add(),
+    "set": lambda client, name: client.counter(name).set(1),
+    "next": lambda client, name: client.next(name),
+    "restock": lambda client, name: client.pool(name).restock(1),
+    "confirm": lambda client, name: client.reserve(name, ttl=LONG).confirm(),
+    "job in a transaction": lambda c, name: c.transaction(tenure.Transaction().enqueue(name, "")),
+    "add in a transaction": lambda c, name: c.transaction(tenure.Transaction().add(name)),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_wait_does_not_begin_after_a_change_outside_of_steps(
+    client: tenure.Client, name: str, change: str
+) -> None:
+    target = f"{name}-target"
+    client.pool(target).create(2)
+
+    def handle(job: tenure.Job) -> None:
+        job.step("change", lambda step: CHANGES[change](client, target) and None, ttl=LONG)
+        job.sleep("allowed", 0)
+        CHANGES[change](client, target)
+        job.sleep("refused", LONG)
+
+    problem = f"`refused` follows .* `{target}` outside of a step"
+    with pytest.raises(tenure.JobFailedError, match=problem) as failure:
+        outcome(client, name, handle, attempts=5)
+    assert [wait["name"] for wait in read_job(client, failure.value.id)["waits"]] == ["allowed"]
+
+
+def test_a_sleep_that_has_begun_outlasts_a_change_before_it(
+    client: tenure.Client, name: str
+) -> None:
+    """Such a job began its sleep under an earlier release."""
+    deliveries = itertools.count()
+
+    def handle(job: tenure.Job) -> str:
+        if next(deliveries):
+            client.counter(name).add()
+        job.sleep("trial", LONG)
+        return "ended"
+
+    job = client.enqueue(name, "")
+    with working(name, handle, False):
+        until(lambda: job.status().state == "sleeping")
+        job.run_now()
+        assert job.result(wait=SOON) == "ended"
+
+
+def test_a_dropped_value_is_logged_and_shown(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = client.enqueue(name, "", key=1)
+
+    outcomes = [job.send("status", value) for value in ("failed", "failed", "paid")]
+    job.cancel()
+    outcomes.append(client.job(job.id).send("refund"))
+
+    assert outcomes == ["stored", "repeat", "conflict", "too-late"]
+    assert caplog.messages == [
+        f"the value `status` for job {job.id} (key `1`) is dropped: conflict",
+        f"the value `refund` for job {job.id} is dropped: too-late",
+    ]
+    dropped = [(one.name, one.outcome, one.value) for one in job.status().dropped_values]
+    assert dropped == [("status", "conflict", '"paid"'), ("refund", "too-late", "true")]
 
 
 def test_a_once_cannot_begin_during_the_request_of_a_wait(client: tenure.Client, name: str) -> None:

@@ -17,14 +17,18 @@ from django.db import connection, connections, transaction
 from patience import LONG, SOON
 
 
-@pytest.fixture(params=["lock", "leader", "once"])
+@pytest.fixture(params=["lock", "leader", "once", "enqueue", "transaction"])
 def use(request: pytest.FixtureRequest, client: tenure.Client, name: str) -> Callable[..., None]:
-    """Runs a transaction under a lock, or as the work of `once`."""
+    """Runs a transaction under a lock, as the work of `once`, or after adding a job."""
     work = transaction.atomic(lambda _: None)
 
     def use(**options: Any) -> None:
         if request.param == "once":
             assert client.once(name, work, scope="test", ttl=LONG, **options).ran
+        elif request.param == "enqueue":
+            client.enqueue(name, "", **options)
+        elif request.param == "transaction":
+            client.transaction(tenure.Transaction().enqueue(name, ""), **options)
         else:
             with getattr(client, request.param)(name, ttl=LONG, **options) as held:
                 work(held)
@@ -51,6 +55,19 @@ def test_a_start_inside_a_transaction_is_refused(
             use()
         assert not transaction.get_rollback(alias)
         transaction.on_commit(use, alias)
+
+
+def test_a_refused_enqueue_adds_no_job_and_shows_what_does(
+    client: tenure.Client, name: str
+) -> None:
+    with transaction.atomic():
+        with pytest.raises(tenure.InvalidError, match=r"add_to_outbox.*on_commit"):
+            client.enqueue(name, "", key=1)
+        with pytest.raises(tenure.NotFoundError):
+            client.job(queue=name, key=1).status()
+        transaction.on_commit(lambda: client.enqueue(name, "", key=1))
+
+    assert client.job(queue=name, key=1).status().state == "ready"
 
 
 def test_a_manual_transaction_is_refused(use: Callable[..., None]) -> None:

@@ -210,6 +210,20 @@ def test_a_webhook_runs_again_after_any_409(client: tenure.Client) -> None:
     assert [post("/pay", b"", KEY).status for _ in range(4)] == [409, 409, 200, 200]
 
 
+@pytest.mark.parametrize("options", [{"profile": "webhook"}, {"on_unknown": "retry"}])
+def test_only_a_webhook_is_left_to_its_provider(
+    client: tenure.Client, name: str, options: Any
+) -> None:
+    app = flask.Flask("shop")
+    idempotent = client.idempotent(service=name, caller=lambda _: "ann", **options)
+    app.post("/pay")(idempotent(lambda: ("", 500)))
+
+    django_site.wsgi(app)("/pay", b"", {"Idempotency-Key": name})
+
+    record = client.read("idempotency:get", {"scope": f"{name} ann POST /pay", "key": name})
+    assert record["record"].get("webhook", False) == ("profile" in options)
+
+
 def test_the_in_flight_of_another_service_is_seen_through_compression(
     client: tenure.Client, name: str
 ) -> None:

@@ -41,6 +41,7 @@ from ._jobs.cleanup import EndedJob, StepOutcome
 from ._jobs.handles import (
     AsyncEnqueuedJob,
     AsyncJobHandle,
+    DroppedValue,
     EnqueuedJob,
     JobCleanup,
     JobHandle,
@@ -132,6 +133,7 @@ __all__ = [
     "Decision",
     "DeniedError",
     "Done",
+    "DroppedValue",
     "DuplicateError",
     "EndedJob",
     "EnqueuedJob",

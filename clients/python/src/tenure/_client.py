@@ -621,11 +621,16 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return await self._core.run_async(flow, "follow_leader")
 
     async def enqueue(
-        self, queue: str, payload: object, **options: Unpack[JobOptions]
+        self,
+        queue: str,
+        payload: object,
+        *,
+        allow_transaction: bool = False,
+        **options: Unpack[JobOptions],
     ) -> AsyncEnqueuedJob:
         """Adds a job to a queue. See `Client.enqueue`."""
         added = await self._core.run_async(
-            _queues.add_job(self, queue, payload, options), "enqueue"
+            _queues.add_job(self, queue, payload, options, allow_transaction), "enqueue"
         )
         return AsyncEnqueuedJob(self._core, queue, options.get("key"), added)
 

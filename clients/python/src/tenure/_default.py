@@ -77,11 +77,12 @@ worker = _of_default(Client.worker)
 
 
 def exit_on_sigterm() -> None:
-    """Makes SIGTERM end the program like `sys.exit`: `with` blocks release their locks, and workers
-    finish their jobs. By default, Python ends at once, and others wait for the ttl.
+    """Makes SIGTERM end the program like `sys.exit`: `with` blocks release their locks, and leaders
+    step down. By default, Python ends at once, and others wait for the ttl. A worker in the main
+    thread finishes its jobs even without this call.
 
-    Call this in the main thread. The library never sets a signal handler by itself. If you write
-    your own handler, do not use the client in it: the client may be in the middle of a call.
+    Call this in the main thread. If you write your own handler, do not use the client in it: the
+    client may be in the middle of a call.
 
     Running asyncio workers get their grace period first, and the program exits when they have
     stopped. A second SIGTERM ends that wait. The exit stops every `run_as_leader`, in any thread.

@@ -308,13 +308,13 @@ class AsyncWorker(WorkerBase):
                     yield from self._core.read(CANCEL_WAIT, request)
 
     async def run(self) -> None:
-        """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM if the program has
-        called `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
-        Then they are cancelled, which uses an attempt."""
+        """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM as in `Worker.run`,
+        running jobs may continue for the `grace` of the worker. Then they are cancelled, which uses
+        an attempt."""
         self._core = self._client_core.active
-        with sigterm.delaying_exit(self._mark_stopping):
+        with sigterm.delaying_exit(self._mark_stopping, asyncio.get_running_loop()):
             await self._run_stages()
-        await sigterm.wait_for_exit()
+        await sigterm.wait_for_exit_async()
 
     async def _run_stages(self) -> None:
         """Runs the stages until the worker is stopped or one of them fails, and then shuts down."""
@@ -346,6 +346,7 @@ class AsyncWorker(WorkerBase):
             while not pool.drained.done() and self._has_time(self._grace.seconds):
                 await asyncio.wait([pool.drained], timeout=STOPPING_POLL)
         finally:
+            self._log_cut_off_jobs()
             self._report_later()
             for job in self._running:
                 job._attempt.ask_to_stop(StopReason.INTERRUPTED)

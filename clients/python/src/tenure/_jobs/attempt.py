@@ -177,6 +177,8 @@ class JobAttempt(LeaseOwner):
         self._locks: List[Callable[[], bool]] = []
         self._keyed_call = ""
         """The last call outside of steps that only an expiring key keeps from repeating."""
+        self._change = ""
+        """The first change outside of steps that nothing keeps from repeating."""
 
     # The handler starts.
 
@@ -379,6 +381,13 @@ class JobAttempt(LeaseOwner):
                 "Move the call into a step"
             )
 
+    def refuse_wait_after_change(self, wait: StepWork) -> NoReturn:
+        """Only for a wait that has not begun. Ending a job that has slept would undo no repeat."""
+        self.refuse(
+            f"{wait} follows {self._change} outside of a step: the handler restarts after every "
+            "wait, and would repeat the call. Move the call into a step"
+        )
+
     def _refuse_if_after_unawaited_wait(self, step: StepWork) -> None:
         """The `await` was forgotten, or the wait is about to start in another task."""
         for other in self._unstarted.copy():
@@ -425,6 +434,15 @@ class JobAttempt(LeaseOwner):
         is_outside_of_steps = current_work() is self._scope
         if is_outside_of_steps:
             self._keyed_call = call
+
+    def note_change(self, change: str) -> None:
+        is_outside_of_steps = current_work() is self._scope
+        if is_outside_of_steps and not self._change:
+            self._change = change
+
+    @property
+    def has_changed_outside_of_steps(self) -> bool:
+        return bool(self._change)
 
     def note_hold(self, has_ended: Callable[[], bool]) -> None:
         with self._mutex:

@@ -7,6 +7,7 @@ any further callers poll, in batches.
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, Dict, List, Literal, Optional
@@ -28,6 +29,8 @@ from .._transport.errors import (
 )
 from .._transport.flows import Flow, Pause, Redirectable, awaiting, blocking
 from .._transport.retries import PAUSE_MAX, PAUSE_MIN
+
+log = logging.getLogger("tenure")
 
 RESULT_BYTES_MAX = 16 << 10
 # How long one call waits for a result. This bounds the delay that a frozen member can cause.
@@ -53,6 +56,19 @@ class JobCleanup:
 
 
 @dataclass(frozen=True)
+class DroppedValue:
+    """A value that was sent to a job, and not stored."""
+
+    name: str
+    outcome: str
+    """`conflict` or `too-late`."""
+    value: str
+    """Its first 120 bytes."""
+    age: float
+    """Seconds since it was last sent."""
+
+
+@dataclass(frozen=True)
 class JobStatus:
     """The state of a job. If only its key is still kept, the fields after `state` are empty."""
 
@@ -72,11 +88,14 @@ class JobStatus:
     """The names of the values that were sent to it, but that its handler has not read."""
     last_error: str = ""
     remaining: float = 0
-    """Seconds until its pause or lease ends, or until a finished job is deleted."""
+    """Seconds until its pause or lease ends, or until a finished job is deleted. 0 for a dead
+    job that stays until someone decides."""
     scheduled_at: Optional[datetime] = None
     """The time of its schedule's tick, if it has one."""
     cleanup: Optional[JobCleanup] = None
     """Its cleanup, if it has one. The job can then never be retried."""
+    dropped_values: List[DroppedValue] = field(default_factory=list)
+    """The last eight values that were sent to it in vain, oldest first."""
 
 
 class JobHandleBase(Redirectable):
@@ -117,6 +136,13 @@ def status(handle: JobHandleBase) -> Flow[JobStatus]:
         remaining=int(job["remaining_ms"]) / 1000,
         scheduled_at=tick_of(job["headers"]),
         cleanup=JobCleanup(cleanup["id"], cleanup["state"]) if cleanup else None,
+        dropped_values=[_dropped_value(one) for one in job.get("dropped_values", ())],
+    )
+
+
+def _dropped_value(found: Json) -> DroppedValue:
+    return DroppedValue(
+        found["name"], found["outcome"], found["value"], int(found["age_ms"]) / 1000
     )
 
 
@@ -187,8 +213,8 @@ def send(handle: JobHandleBase, name: str, value: object = True) -> Flow[SendOut
 
     Returns `stored`, or why nothing has changed: `repeat` (the name has this value), `conflict` (it
     has another, or belongs to a step or a sleep), or `too-late` (the wait has timed out, or the job
-    is done or cancelled). Raises `NotFoundError` for an unknown job, and `NotRetainedError` if only
-    its key is still kept.
+    is done or cancelled). The last two drop the value, so they are also logged. Raises
+    `NotFoundError` for an unknown job, and `NotRetainedError` if only its key is still kept.
     """
     if value is None:
         raise InvalidError("the value is None, which would look like a timeout: send True instead")
@@ -201,6 +227,8 @@ def send(handle: JobHandleBase, name: str, value: object = True) -> Flow[SendOut
 
     response = yield from _change(handle, "/v1/jobs:send", name=name, value=text)
     outcome: SendOutcome = response["outcome"]
+    if outcome in ("conflict", "too-late"):
+        log.warning("the value `%s` for %s is dropped: %s", name, _label(handle), outcome)
     return outcome
 
 
@@ -265,6 +293,12 @@ def encode_result(value: object) -> Json:
     if len(body) > RESULT_BYTES_MAX:
         raise InvalidError(f"it has {len(body)} bytes, and at most 16 KiB are stored")
     return {"result": body.decode()}
+
+
+def _label(handle: JobHandleBase) -> str:
+    if "id" in handle._name:
+        return describe_job(handle._name["id"], handle._by_key.get("key"))
+    return f"the job with the key `{handle._name['key']}` in `{handle._name['queue']}`"
 
 
 def _read(handle: JobHandleBase) -> Flow[Json]:
@@ -340,6 +374,9 @@ def _result_of(job: Json) -> Any:
 
 def _describe_state(job: Json) -> str:
     names = ", ".join(f"`{name}`" for name in job["waiting_for"])
+    if job.get("reason_code") == "steps-changed":
+        return f"its handler no longer replays {names}: see `tenure job get {job['id']}`"
+
     error = _last_error(job)
     descriptions = {
         "waiting": f"it waits for {names}",

@@ -64,6 +64,7 @@ class StepOptions(TypedDict, total=False):
     fails_with: FailsWith
     settle: Optional[Callable[[UnknownAttempt], SettleResult]]
     ttl: Duration
+    inserted: bool
     allow_transaction: bool
 
 
@@ -205,6 +206,7 @@ class Job:
         fails_with: FailsWith = None,
         settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
         ttl: Duration = TTL,
+        inserted: bool = False,
         allow_transaction: bool = False,
     ) -> Any:
         """Does `work` unless an earlier attempt of this job has, and returns its value in both
@@ -223,6 +225,8 @@ class Job:
         on_unknown: what the next attempt does after a crash, or an error other than these,
         `RetryableError` and `Snooze`. `ask`: the job waits for a decision. `retry`: the work runs
         again. `skip`: after a crash, the step returns `None`.
+        inserted: a deployment has added this step before steps that running jobs may have done.
+        Otherwise it looks like a renamed step, and those jobs pause until someone decides.
         settle, ttl, allow_transaction: as in `once`.
 
         Steps run one at a time. Call this in the handler's own task or thread, and not inside a
@@ -233,6 +237,8 @@ class Job:
         """
         body = begin_body(name + "@" + self.effect_key, ttl, on_unknown, settle)
         body.update(scope=self._step_scope, job_id=self.id, job_token=self.token)
+        if inserted:
+            body["inserted"] = True
         if not allow_transaction:
             django_db.refuse_transaction("step", name, "it would stay done after a rollback")
 
@@ -254,7 +260,7 @@ class Job:
 
         A wait must stand alone, or the job is dead. Call it in the handler's own task or thread,
         while no step or `once` is running, and no lock or unconfirmed reservation is held. Before
-        it, call `once`, and `enqueue`, `take` or `reserve` with a key, only inside steps.
+        it, call `once`, `enqueue`, `take` and `reserve`, and change counters, only inside steps.
         """
         request = {**receipt(self), "timeout_ms": _wait_ms(timeout, "timeout")}
         return self._steps.run(Wait(self._steps, "wait", name, request))

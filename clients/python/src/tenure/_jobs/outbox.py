@@ -151,8 +151,11 @@ def _new_row(queue: str, payload: object, options: OutboxOptions) -> Iterator[Js
 
     work = current_work()
     work.check()
-    if row["job_key"] and (parent := work.running_job()):
-        parent.note_keyed_call("`add_to_outbox` with a key")
+    if parent := work.running_job():
+        if row["job_key"]:
+            parent.note_keyed_call("`add_to_outbox` with a key")
+        else:
+            parent.note_change(f"an enqueue to `{queue}`")
 
     with traces.send_span(queue) as span:
         fields = span.inject(job)

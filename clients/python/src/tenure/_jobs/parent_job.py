@@ -3,8 +3,7 @@
 A full server refuses new work, but lets a running job use a little of its reserve. Otherwise a
 backlog that has filled the memory could never drain.
 
-These are also the calls that can have a key, so the job notes here which of them a wait would make
-its handler repeat.
+Every change passes here, so the job also notes which of them a wait would make its handler repeat.
 """
 
 from __future__ import annotations
@@ -20,6 +19,14 @@ _CALLS = {
     "/v1/idempotency:begin": "idempotency_begin",
     "/v1/idempotency:once": "record",
 }
+# The other changes that a repeat would make again, with their names inside a transaction.
+_CHANGES = {
+    "/v1/counters:add": "counter_add",
+    "/v1/counters:set": "counter_set",
+    "/v1/counters:delete": "counter_delete",
+    "/v1/sequences:next": "sequence_next",
+    "/v1/pools:restock": "pool_restock",
+}
 # The fields of a transaction that contain further operations.
 _NESTING = ("then", "otherwise", "txn", "once", "ops")
 
@@ -27,11 +34,14 @@ _NESTING = ("then", "otherwise", "txn", "once", "ops")
 class ParentJob(NamedTuple):
     id: str
     note_keyed_call: Callable[[str], None]
+    note_change: Callable[[str], None]
 
 
 def with_parent_job(path: str, body: Json, job: ParentJob) -> Json:
     if path == "/v1/txn:run":
         return dict(_in_transaction(body, job))
+    if path in _CHANGES:
+        job.note_change(_describe_change(_CHANGES[path], body))
     return _in_call(_CALLS[path], body, job) if path in _CALLS else body
 
 
@@ -42,6 +52,10 @@ def _in_call(call: str, body: Json, job: ParentJob) -> Json:
 
     if keyed_call := _describe_if_keyed(call, body):
         job.note_keyed_call(keyed_call)
+    elif call == "job_enqueue":
+        job.note_change(f"an enqueue to `{body.get('queue')}`")
+    elif body.get("confirm"):
+        job.note_change(f"a reservation of `{body.get('pool')}`")
     return {"parent_job": job.id, **body}
 
 
@@ -53,6 +67,11 @@ def _describe_if_keyed(call: str, body: Json) -> str:
         method = "take" if body.get("confirm") else "reserve"
         return f"`{method}` with a key" if body.get("key") else ""
     return "`once`"
+
+
+def _describe_change(call: str, body: Json) -> str:
+    kind = call.partition("_")[0]
+    return f"a change of the {kind} `{body.get('name')}`"
 
 
 def _in_transaction(part: Any, job: ParentJob) -> Any:
@@ -68,4 +87,6 @@ def _in_transaction(part: Any, job: ParentJob) -> Any:
             copy[field] = _in_transaction(value, job)
         elif field in _CALLS.values() and isinstance(value, dict):
             copy[field] = _in_call(field, value, job)
+        elif field in _CHANGES.values() and isinstance(value, dict):
+            job.note_change(_describe_change(field, value))
     return copy

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Dict, List, Literal, Optional, TypedDict, Union
 
+from .._leases import django_db
 from .._once.keys import Id, id_text, key_fields
 from .._once.results import to_json
 from .._transport import core, traces
@@ -54,13 +55,20 @@ class JobOptions(ScheduledJobOptions, total=False):
 
 
 def enqueue(
-    on: HasCore, queue: str, payload: object, **options: Unpack[JobOptions]
+    on: HasCore,
+    queue: str,
+    payload: object,
+    *,
+    allow_transaction: bool = False,
+    **options: Unpack[JobOptions],
 ) -> Flow[EnqueuedJob]:
     """Adds a job to `queue`, and returns a `JobHandle` with its `id`. Raises `LimitError` if the
     queue is full.
 
     payload: up to 256 KiB of text, bytes, or anything that JSON can hold. The handler reads it as
     `job.text`, `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.
+    allow_transaction: allows the call inside a Django transaction, although the job can run before
+    the commit, or after a rollback. By default, this raises `InvalidError`.
 
     These are the `options`:
 
@@ -73,7 +81,7 @@ def enqueue(
     key_retention: how many seconds the key stays used after the job has ended: at least 60, or
     `math.inf`. The default is 7 days.
     merge_key: for work that recurs, instead of `key`. While a job has this merge key, no second one
-    is added.
+    is added. With a payload, `on_duplicate` must say which of the two payloads wins.
     merge_until: a job keeps its merge key until it has `started`, the default, or is `done`.
     on_duplicate: what happens if the key or merge key is taken. `return`, the default: the call
     returns that job. `replace`: it also replaces the payload of a job with the merge key that
@@ -89,12 +97,18 @@ def enqueue(
     setting, initially a day.
     expire_after: the job is dead unless it starts within this many seconds. By default, it waits.
     """
-    added = yield from add_job(on, queue, payload, options)
+    added = yield from add_job(on, queue, payload, options, allow_transaction)
     return EnqueuedJob(on._core, queue, options.get("key"), added)
 
 
-def add_job(on: HasCore, queue: str, payload: object, options: JobOptions) -> Flow[Json]:
+def add_job(
+    on: HasCore, queue: str, payload: object, options: JobOptions, allow_transaction: bool
+) -> Flow[Json]:
+    check_merge(payload, options)
     job = new_job(payload, options)
+    if not allow_transaction:
+        django_db.refuse_enqueue(queue)
+
     with traces.send_span(queue) as span:
         request = {"queue": queue, "jobs": [span.inject(job)]}
         response = yield from on._core.change("/v1/queues:enqueue", request)
@@ -140,7 +154,8 @@ def configure_queue(
     visibility: after how many seconds the job of a dead worker is delivered again, initially 30.
     retention, done_max: for how many seconds done jobs and their results are kept, and how many of
     them. Initially a day, and 10,000.
-    dead_retention: for how many seconds dead jobs are kept, initially 14 days.
+    dead_retention: for how many seconds dead jobs are kept. By default, or with 0, that is 14 days,
+    but a job with a done or unknown step stays until it is retried, cancelled or deleted.
     dead_blocks_group: whether a dead job holds up its group until it is retried, cancelled or
     deleted. Initially false.
     jobs_max: how many unfinished jobs the queue accepts. Initially 0, which means no limit.
@@ -199,6 +214,18 @@ def new_job(payload: object, options: ScheduledJobOptions) -> Json:
             raise InvalidError("on_duplicate needs a key or a merge_key")
         job["on_duplicate"] = _choice("on_duplicate", job["on_duplicate"], _ON_DUPLICATE)
     return {**job, **core.payload("payload", _encode(payload))}
+
+
+def check_merge(payload: object, options: JobOptions) -> None:
+    """A merge drops one of two payloads, such as a newer price. The ticks of a schedule all have
+    the same one."""
+    is_empty = payload is None or (isinstance(payload, (str, bytes, bytearray)) and not payload)
+    if options.get("merge_key") is None or is_empty or options.get("on_duplicate") is not None:
+        return
+    raise InvalidError(
+        'merge_key keeps only one payload, so say which: on_duplicate="replace" keeps the newer '
+        'one, and on_duplicate="return" the first one'
+    )
 
 
 def _choice(label: str, value: str, choices: Dict[str, str]) -> str:

@@ -148,6 +148,8 @@ class JobSteps:
 
             # Another branch may have made a mistake during the request.
             self.attempt.calling_scope().check_step()
+            if outcome["state"] == "not-begun":
+                self.attempt.refuse_wait_after_change(wait)
             if outcome["state"] == "pending":
                 raise Suspension(str(wait))
         except BaseException as error:
@@ -161,9 +163,13 @@ class JobSteps:
     def _read_outcome(self, wait: Wait) -> Flow[Json]:
         """Counts as work in progress, so that an outage does not cancel the handler."""
         job = self._job
+        request = wait.request
+        if self.attempt.has_changed_outside_of_steps:
+            request = {**request, "resume_only": True}
+
         self.begin_work(wait)
         try:
-            outcome = yield from job._core.change("/v1/jobs:wait", wait.request)
+            outcome = yield from job._core.change("/v1/jobs:wait", request)
             yield from job._revive()
             return outcome
         finally:
@@ -198,10 +204,14 @@ class JobSteps:
         return self._job._revive()
 
     def with_parent_job(self, path: str, body: Json) -> Json:
-        return with_parent_job(path, body, ParentJob(self._job.id, self.note_keyed_call))
+        parent = ParentJob(self._job.id, self.note_keyed_call, self.note_change)
+        return with_parent_job(path, body, parent)
 
     def note_keyed_call(self, call: str) -> None:
         self.attempt.note_keyed_call(call)
+
+    def note_change(self, change: str) -> None:
+        self.attempt.note_change(change)
 
     def note_lock(self, is_released: Callable[[], bool]) -> None:
         self.attempt.note_lock(is_released)

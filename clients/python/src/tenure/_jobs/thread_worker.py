@@ -13,7 +13,7 @@ from typing import Any, Dict, List
 from .._leases import django_db
 from .._transport.errors import LostError, TenureError
 from .._transport.flows import Flow, has_run
-from . import reports
+from . import reports, sigterm
 from .attempt import StopReason
 from .job import Job
 from .thread_pool import ThreadPool
@@ -93,24 +93,32 @@ class Worker(WorkerBase):
                 self._core.deliver_later(reports.NACK, reports.nack_interrupted(job))
 
     def run(self) -> None:
-        """Runs jobs until `stop()`. After Ctrl-C, or SIGTERM if the program has called
-        `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
+        """Runs jobs until `stop()`. After Ctrl-C or SIGTERM, running jobs may continue for the
+        `grace` of the worker. Then the signal ends the program.
+
+        That applies to SIGTERM if this is the main thread, and the program has set no handler, or
+        that of `tenure.exit_on_sigterm()`.
 
         Raises `TenureError` if 100 abandoned handlers are still running. Restart the process
         then."""
         self._core = self._client_core.active
+        with sigterm.delaying_exit(self._mark_stopping):
+            self._run_stages()
+        sigterm.wait_for_exit()
+
+    def _run_stages(self) -> None:
         receiver = self._new_receiver()
         pool = ThreadPool(self._core, self._concurrency, self._fail)
         try:
             pool.start(self._next_round(receiver))
-            while not pool.drained.is_set() and self._has_time(math.inf):
+            while not pool.drained.is_set() and self._has_time(math.inf) and not sigterm.is_pending:
                 self._supervise(receiver, pool)
         except BaseException:  # Ctrl-C or a signal.
-            self.stop()
-            while not pool.drained.is_set() and self._has_time(self._grace.seconds):
-                self._supervise(receiver, pool)
-            self._interrupt_handlers(pool)
+            self._shut_down(receiver, pool)
             raise
+        else:
+            if sigterm.is_pending:
+                self._shut_down(receiver, pool)
         finally:
             self._report_later()
             pool.close()
@@ -119,6 +127,16 @@ class Worker(WorkerBase):
 
         if self._failures:
             raise self._failures[0]
+
+    def _shut_down(self, receiver: Receiver, pool: ThreadPool) -> None:
+        """Waits for the grace period, or for another interruption."""
+        self.stop()
+        try:
+            while not pool.drained.is_set() and self._has_time(self._grace.seconds):
+                self._supervise(receiver, pool)
+        finally:
+            self._log_cut_off_jobs()
+        self._interrupt_handlers(pool)
 
     def _supervise(self, receiver: Receiver, pool: ThreadPool) -> None:
         """Replaces the threads of overdue handlers, and waits briefly for the worker's end."""

@@ -608,6 +608,9 @@ class WorkerBase(HasCore):
             return  # The handler stopped on request, which is not a failure.
         if _is_planned_pause(error, job):
             return
+        if isinstance(error, RefusedError) and "unreplayed" in error.facts:
+            log.error("%s of `%s` is paused: %s", job._label, job.queue, error)
+            return
         if reports.release(error, job):
             message = "%s of `%s` will run again without using an attempt: %s"
             log.warning(message, job._label, job.queue, describe(error))
@@ -670,6 +673,15 @@ class WorkerBase(HasCore):
         if any(job._attempt.has_started for job in self._unreported.copy()):
             busy_until = max(busy_until, self._grace.began + self._grace.seconds)
         return now() < busy_until + max(STOP_TIMEOUT, self._core.timeout / 10)
+
+    def _log_cut_off_jobs(self) -> None:
+        message = (
+            "%s of `%s` is cut off, because its worker has stopped: that uses an attempt, and a "
+            "running step has an unknown outcome. Give jobs more time with `grace`, which is %g s"
+        )
+        for job in self._running.copy():
+            if job._attempt.has_started and not job._attempt.has_exited:
+                log.warning(message, job._label, job.queue, self._grace.seconds)
 
     def _report_later(self) -> None:
         """Gives up the open receive call, and passes the outcomes that no server has received to

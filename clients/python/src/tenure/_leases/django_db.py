@@ -1,9 +1,10 @@
-"""Django's database connections, as far as locks, `once` and workers depend on them.
+"""Django's database connections, as far as locks, `once`, jobs and workers depend on them.
 
 A lock that ends before the commit lets the next holder read old data, and a `once` stays done after
 a rollback. Neither can wait for the end of the transaction: Django does not report rollbacks, and a
 second use of the same name in the transaction would wait for itself. So both refuse to start inside
-a transaction, like Django's own `atomic(durable=True)`.
+a transaction, like Django's own `atomic(durable=True)`. So does `enqueue`, whose job would not be
+rolled back.
 
 Connections belong to a thread. Django is never imported unless the program already uses it.
 """
@@ -33,6 +34,18 @@ def refuse_transaction(call: str, name: str, danger: str) -> None:
             f"`{alias}`, so {danger}. Move `transaction.atomic()` inside it; with ATOMIC_REQUESTS, "
             "also mark the view with `@transaction.non_atomic_requests`. If it does not protect "
             "data in that database, pass `allow_transaction=True`"
+        )
+
+
+def refuse_enqueue(queue: str) -> None:
+    alias = open_transaction()
+    if alias is not None:
+        raise InvalidError(
+            f"the job for `{queue}` is not part of the open transaction of Django's database "
+            f"`{alias}`, so it could run before the commit, or after a rollback. Use "
+            "`tenure.add_to_outbox(connection, ...)`, or, if a crash may lose the job, "
+            "`transaction.on_commit(lambda: tenure.enqueue(...))`. If the job does not depend on "
+            "that database, pass `allow_transaction=True`"
         )
 
 

@@ -38,6 +38,9 @@ class EnclosingJob(Protocol):
     def note_keyed_call(self, call: str) -> None:
         """The handler has made a call with a key, which a wait would make it repeat."""
 
+    def note_change(self, change: str) -> None:
+        """The same for a change without a key, whose repeat would have its effect again."""
+
     # A scope passes these on from the call context: see `RunningWork`.
 
     def with_parent_job(self, path: str, body: Json) -> Json: ...

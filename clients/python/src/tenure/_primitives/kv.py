@@ -20,7 +20,8 @@ from typing import (
     cast,
 )
 
-from .._jobs.queues import JobOptions, new_job
+from .._jobs.queues import JobOptions, check_merge, new_job
+from .._leases import django_db
 from .._leases.locks import GrantBase
 from .._leases.session import SessionBase
 from .._once.keys import with_checked_keys
@@ -285,6 +286,7 @@ class Transaction:
     def enqueue(self, queue: str, payload: object, **options: Unpack[JobOptions]) -> Transaction:
         """Adds a job to `queue`, with `payload` and `options` as in `Client.enqueue`. A repeat adds
         no job, but the other operations still run."""
+        check_merge(payload, options)
         return self.then({"job_enqueue": {"queue": queue, "jobs": [new_job(payload, options)]}})
 
 
@@ -303,13 +305,22 @@ class TransactionResult:
 
 
 def transaction(
-    on: HasCore, transaction: Transaction, *, timeout: Optional[Duration] = None
+    on: HasCore,
+    transaction: Transaction,
+    *,
+    timeout: Optional[Duration] = None,
+    allow_transaction: bool = False,
 ) -> Flow[TransactionResult]:
     """Runs `transaction` atomically. If a requirement or an operation fails, this raises its
     `RefusedError`, and nothing changes.
 
     timeout: seconds for this call, instead of the client's timeout.
+    allow_transaction: as in `enqueue`, if the transaction adds a job.
     """
+    for operation in transaction._body["then"] + transaction._body["otherwise"]:
+        if "job_enqueue" in operation and not allow_transaction:
+            django_db.refuse_enqueue(operation["job_enqueue"].get("queue"))
+
     body = with_current_context(transaction._body)
     response = yield from on._core.change("/v1/txn:run", body, timeout)
     return TransactionResult(response["succeeded"], response["replies"], response.get("failed"))

@@ -13,6 +13,7 @@ from typing import Optional, Type, TypeVar
 from .._leases.lease import WorkLease, is_late, keep_renewed
 from .._leases.session import TTL, process
 from .._once.keys import Id, id_text, key_fields
+from .._once.scope import current_work
 from .._transport.clock import Duration, now
 from .._transport.context import current_context
 from .._transport.core import Core, Json
@@ -178,6 +179,8 @@ def confirm(hold: ReservationBase) -> Flow[None]:
     expired or was cancelled. The units may be paid for by now, so this waits until a server
     responds. If it is interrupted, retries continue in the background."""
     current_context().work.check()
+    if hold._key is None and (job := current_work().running_job()):
+        job.note_change(f"a reservation of `{hold.pool}`")
 
     core = hold._core
     lease = hold._lease

@@ -839,7 +839,7 @@ class Background:
         if loop is None:
             return
 
-        self._wait_for_unfinished()
+        self.wait_for_unfinished()
 
         # Cancel the remaining tasks and close their connections, while the loop still runs.
         stopped = threads.Signal()
@@ -854,7 +854,7 @@ class Background:
         loop.call_soon_threadsafe(loop.stop)
         loop.ended.wait(EXIT_TIMEOUT)
 
-    def _wait_for_unfinished(self) -> None:
+    def wait_for_unfinished(self) -> None:
         """Gives each flow `EXIT_TIMEOUT`, counted from now unless its wait has begun earlier."""
         start = now()
         core = self._core()
@@ -933,6 +933,12 @@ def _in_child() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=_in_child)
+
+
+def wait_for_reports() -> None:
+    """Waits briefly for the changes that the background threads must still deliver."""
+    for core in list(_cores):
+        core.background.wait_for_unfinished()
 
 
 @atexit.register

@@ -152,6 +152,8 @@ class Rule:
             "key_retention_ms": retention_ms(key_retention, "key_retention"),
             "on_unknown": self.on_unknown.upper(),
         }
+        if self.is_webhook:
+            self.options["webhook"] = True
 
         self.service = self.service or _service_from_environment()
         if not self.service:

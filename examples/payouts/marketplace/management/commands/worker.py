@@ -10,5 +10,4 @@ class Command(BaseCommand):
     def handle(self, *args, **options):
         jobs.configure()
 
-        tenure.exit_on_sigterm()
         tenure.worker(jobs.HANDLERS, concurrency=4).run()
