@@ -78,8 +78,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const options = if_revision === undefined ? {} : { ifRevision: if_revision === 0 ? null : if_revision };
     return { revision: await within(timeout_ms).put(key, value, options) };
   },
-  get: async ({ key }) => {
-    const entry = await client.get(key);
+  get: async ({ key, namespace }) => {
+    const entry = await clientIn(namespace).get(key);
     return { value: entry?.value ?? null, revision: entry?.revision ?? 0 };
   },
   list: async ({ prefix }) => ({ keys: (await client.list(prefix)).map(({ key }) => key) }),
@@ -236,7 +236,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
 
   "schedule.put": ({ name, calendar, queue, body, time_zone: timeZone, no_overlap: noOverlap, grace_ms, priority }) =>
     client.schedule(name).put(calendar, queue, body, { timeZone, noOverlap, grace: ms(grace_ms), priority }),
-  "schedule.get": async ({ name }) => (await client.schedule(name).get()) ?? { calendar: null },
+  "schedule.get": async ({ name, namespace }) => (await clientIn(namespace).schedule(name).get()) ?? { calendar: null },
   "schedule.pause": ({ name }) => client.schedule(name).pause(),
   "schedule.resume": ({ name }) => client.schedule(name).resume(),
   "schedule.delete": ({ name }) => client.schedule(name).delete(),
@@ -251,7 +251,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   find: async ({ service, tags }) => ({ instances: await client.registry().find(service, { tags }) }),
 
   settings: ({ name, default: otherwise, file, callback_ms, namespace, max, instance }) => {
-    const own = namespace === undefined ? client : new tenure.Client({ namespace });
+    const own = clientIn(namespace);
     const parse = max === undefined ? undefined : (content: string) => requireAtMost(max, content);
     return follow(
       (onChange) => own.settings(name, { default: otherwise, file, instance, parse, onChange }),
@@ -429,13 +429,17 @@ async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args): Pr
     await sleep(entry.pause_ms);
   } else if (entry.until_key) {
     while (!(await client.get(entry.until_key))) await sleep(20);
-  } else if (entry.keyed) {
-    const call = () => callWithKey(client, entry);
+  } else if (entry.keyed || entry.keyless) {
+    const call = () => (entry.keyed ? callWithKey : callWithoutKey)(client, entry);
     await (entry.inside === "step" ? job.step(entry.name, { ttl: "600s", onUnknown: "retry" }, call) : call());
   } else {
     return runStep(client, job, entry);
   }
   return null;
+}
+
+function clientIn(namespace: string | undefined): tenure.Client {
+  return namespace === undefined ? client : new tenure.Client({ namespace });
 }
 
 function describeEnded({ ended }: tenure.Job): object | null {
@@ -467,12 +471,18 @@ async function callWithKey(client: tenure.Client, { keyed, name: key }: Args): P
   if (keyed === "reserve") await client.reserve("stock", { key, ttl: "600s" }, () => {});
 }
 
+async function callWithoutKey(client: tenure.Client, { keyless, name }: Args): Promise<void> {
+  if (keyless === "enqueue") await client.enqueue("mails", name);
+  if (keyless === "counter") await client.counter(name).add();
+}
+
 async function runStep(client: tenure.Client, job: tenure.Job, step: Args): Promise<unknown> {
   const options = {
     ttl: ms(step.ttl_ms ?? 600_000),
     onUnknown: step.on_unknown,
     failsWith: DECLARATIONS[step.declare],
     settle: settleAt(step.settle, String),
+    inserted: step.inserted,
   };
   const work = async (attempt: tenure.Attempt) => {
     while (step.awaits_cancel && !job.isCancelled) await sleep(20);

@@ -1,7 +1,7 @@
-import { Client, Reject, stopSignal } from "tenure-client";
+import { Client, Reject } from "tenure-client";
 import { CardError, pay } from "./provider.js";
 
-await new Client().worker("charges", { jobTimeout: "1m", signal: stopSignal() }, async (job) => {
+await new Client().worker("charges", { jobTimeout: "1m" }, async (job) => {
   try {
     await pay(job.text, job.effectKey);
   } catch (error) {

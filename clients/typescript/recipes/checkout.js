@@ -1,10 +1,10 @@
-import { Client, FailedError, stopSignal } from "tenure-client";
+import { Client, FailedError } from "tenure-client";
 import { CardError, pay } from "./provider.js";
 
 const client = new Client();
 const stock = client.pool("lamps");
 
-await client.worker("checkouts", { signal: stopSignal() }, async (job) => {
+await client.worker("checkouts", async (job) => {
   const { order } = job.json();
   const taken = await job.step("stock", { onUnknown: "retry" }, () => stock.take(order, { keyRetention: "90d" }));
   if (!taken) return "sold out";

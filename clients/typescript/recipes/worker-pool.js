@@ -1,6 +1,6 @@
-import { Client, retryableIfRefused, stopSignal } from "tenure-client";
+import { Client, retryableIfRefused } from "tenure-client";
 import { sendMail } from "./provider.js";
 
-await new Client().worker("mails", { signal: stopSignal() }, async (job) => {
+await new Client().worker("mails", async (job) => {
   await job.step("mail", () => retryableIfRefused(() => sendMail(job.text)));
 });

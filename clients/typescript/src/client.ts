@@ -303,6 +303,9 @@ export class Client {
    * when the running ones have ended. If the handler throws, the job is retried later; see
    * `Reject` and `Snooze`. Up to 64 queues can share a worker's `concurrency`, and take turns.
    *
+   * If the program has no handler for SIGTERM, that signal stops its workers too. The last one then
+   * raises it again, which ends the process.
+   *
    * What the handler returns is the job's result. If JSON cannot hold it, or it has more than
    * 16 KiB, the job is done without it, and the worker emits a process warning the first time.
    */

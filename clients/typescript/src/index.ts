@@ -37,7 +37,7 @@ export { Follower, type FollowOptions } from "./primitives/follower.js";
 export { Job } from "./jobs/job.js";
 export { Snooze } from "./jobs/job-failure.js";
 export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./jobs/job-handle.js";
-export type { JobState, JobStatus } from "./jobs/job-result.js";
+export type { DroppedValue, JobState, JobStatus } from "./jobs/job-result.js";
 export type { CampaignOptions } from "./leases/campaign.js";
 export type { Leader } from "./primitives/leader.js";
 export { LockGuard, type LockOptions } from "./leases/lock.js";

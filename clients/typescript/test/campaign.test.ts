@@ -187,7 +187,10 @@ test("a mistake ends the first campaign, but other refusals are outlasted", asyn
   const work = () => "led";
   await assert.rejects(client.runAsLeader("", work), { code: "INVALID" });
   await assert.rejects(client.runAsLeader("unit", { ttl: 15 as any }, work), InvalidError);
-  await assert.rejects(new Client({ endpoints: address, namespace: "none" }).runAsLeader("a", work), NotFoundError);
+  await assert.rejects(
+    new Client({ endpoints: address, namespace: "none" }).runAsLeader("a", work),
+    /unknown namespace/,
+  );
 
   const permit = await client.lock("mismatch", { ttl: LONG, permits: { take: 1, of: 2 } });
   const done = client.runAsLeader("mismatch", { ttl: LONG }, work);

@@ -66,6 +66,13 @@ async function setUp(t: TestContext) {
   const server = await tenureServer(t);
   const { client } = server;
 
+  // The workers of the examples rely on SIGTERM, which would end this process.
+  const worker: (...args: any[]) => unknown = client.worker.bind(client);
+  t.mock.method(client, "worker", (queue: string, ...rest: unknown[]) => {
+    const handler = rest.pop();
+    return worker(queue, { signal: stop.signal, ...(rest[0] as object) }, handler);
+  });
+
   const printed: string[] = [];
   const console = { log: (...words: unknown[]) => printed.push(words.join(" ")) };
   const names = { client, console, CardError, FailedError, retryableIfRefused, stopSignal: () => stop.signal };
@@ -636,7 +643,7 @@ describe("the client's own pages", () => {
     await program.says("mail to ada");
     program.kill("SIGTERM");
 
-    assert.equal(await program.ended, 0, program.out);
+    assert.equal(await program.ended, "SIGTERM", program.out);
     assert.match(program.out, /^charging with key \w+\nreceipt\n/);
     assert.equal((await client.get("report"))?.value, "done");
   });
@@ -711,7 +718,7 @@ describe("the client's own pages", () => {
       await resultOf(client.job({ queue, key }));
       worker.kill("SIGTERM");
 
-      assert.equal(await worker.ended, 0, worker.out);
+      assert.equal(await worker.ended, "SIGTERM", worker.out);
       assert.equal((await client.read<any>("jobs", { queue, state: "done" })).jobs.length, 1);
     });
   }
@@ -724,7 +731,7 @@ describe("the client's own pages", () => {
     await soon("the purchase", run(replaced(buy, '"10s"', "Infinity"), names));
     worker.kill("SIGTERM");
 
-    assert.equal(await worker.ended, 0, worker.out);
+    assert.equal(await worker.ended, "SIGTERM", worker.out);
     assert.deepEqual(printed, ["paid"]);
     assert.equal(await client.pool("lamps").available(), 9);
   });

@@ -5,7 +5,7 @@ import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, test } from "node:test";
 
-import { Client, InvalidError, NotFoundError, UnavailableError } from "tenure-client";
+import { Client, InvalidError, UnavailableError } from "tenure-client";
 
 import { logOf } from "./logs.js";
 import { LONG } from "./patience.js";
@@ -267,5 +267,5 @@ test("a follower without a default fails with the error of its first read", asyn
   const lost = new Client({ endpoints: address, namespace: "unknown" });
 
   await assert.rejects(away.followLeader("any"), UnavailableError);
-  await assert.rejects(lost.registry().follow("any"), NotFoundError);
+  await assert.rejects(lost.registry().follow("any"), /unknown namespace/);
 });

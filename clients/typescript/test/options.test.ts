@@ -141,6 +141,22 @@ test("an option or an argument that would have no effect is refused", async () =
   await refuses(() => client.schedule("a", "@daily", "b"), /put\(calendar/);
 });
 
+test("a merge needs to know which payload wins, unless there is none or it is a schedule's", async () => {
+  const enqueue = { queue: "prices", payload: { cents: 5 }, mergeKey: "lamp" };
+
+  await refuses(() => direct.enqueue("prices", { cents: 5 }, { mergeKey: "lamp" }), /"replace".*"return"/);
+  await refuses(() => direct.transaction({ then: [{ enqueue }] }), /"replace".*"return"/);
+
+  for (const payload of ["", null, new Uint8Array()]) await direct.enqueue("prices", payload, { mergeKey: "lamp" });
+  await direct.schedule("prices").put("@daily", "prices", "all", { mergeKey: "lamp" });
+});
+
+test("register throws at once if the server refuses its address", async () => {
+  const registering = direct.registry().register("shop", "", 80);
+
+  await assert.rejects(soon("the refusal", registering), { name: "RefusedError", code: "INVALID" });
+});
+
 test("a wrong argument of a step or a wait makes the job dead before anything runs", async (t) => {
   const handlers: Record<string, (job: any) => unknown> = {
     option: (job) => job.step("charge", { fingerprint: 1 }, work),

@@ -161,7 +161,7 @@ describe("workers", { concurrency: true }, () => {
       await sleep(LONG_MS, undefined, { signal: job.signal });
     });
     assert.equal((await working).failed, 1);
-    assert.deepEqual(logOf("grace"), []);
+    assert.match(logOf("grace").join(), /^tenure: job \S+ of `grace` is cut off, because [\w ]+$/);
 
     const { attempt, attempts } = await jobOf(id);
     assert.deepEqual([attempt, attempts[0].error], [1, "the worker stopped before the handler had finished"]);

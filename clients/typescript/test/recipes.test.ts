@@ -217,7 +217,7 @@ describe("recipes", { concurrency: true }, () => {
     const done = async () => (await client.read<any>("queues:get", { name: "customers" })).queue.done;
     await until("it is done", async () => (await done()) === "1");
     second.kill("SIGTERM");
-    assert.equal(await second.ended, 0, second.out);
+    assert.equal(await second.ended, "SIGTERM", second.out);
     assert.equal(await ask("select sum(cents)::int from credit"), 500);
   });
 
@@ -235,7 +235,7 @@ describe("recipes", { concurrency: true }, () => {
     await client.enqueue("charges", "declined");
     await until("the decline", async () => (await queue()).dead === "1");
     second.kill("SIGTERM");
-    assert.equal(await second.ended, 0, second.out);
+    assert.equal(await second.ended, "SIGTERM", second.out);
     assert.equal(charges("lamp").length, 1);
   });
 
@@ -266,7 +266,7 @@ describe("recipes", { concurrency: true }, () => {
     const mails = await client.change<any>("queues:receive", { queues: ["mails"] });
     assert.deepEqual([mails.jobs[0].key, mails.jobs[0].payload], ["receipt-1", "1"]);
     worker.kill("SIGTERM");
-    assert.equal(await worker.ended, 0, worker.out);
+    assert.equal(await worker.ended, "SIGTERM", worker.out);
   });
 
   test("enqueue on commit: only the committed transaction makes a job", async (t) => {
@@ -326,7 +326,7 @@ describe("recipes", { concurrency: true }, () => {
     await client.change("idempotency:reconcile", { scope, key, complete: {} });
     await until("both are done", async () => (await state()) === "2");
     second.kill("SIGTERM");
-    assert.equal(await second.ended, 0, second.out);
+    assert.equal(await second.ended, "SIGTERM", second.out);
     assert.deepEqual(lines("mails.log").sort(), ["ada@example.org", "bob@example.org"]);
   });
 

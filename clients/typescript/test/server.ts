@@ -49,7 +49,7 @@ export class Program {
   /** Everything that it has printed, to either stream. */
   out = "";
   readonly #process: ChildProcess;
-  readonly #closed: Promise<number | null>;
+  readonly #closed: Promise<number | string>;
 
   constructor(args: string[], role: Role, env: object, cwd = ".") {
     const preload = role === "impatient" ? [] : ["--import", join(import.meta.dirname, "program.js")];
@@ -60,11 +60,11 @@ export class Program {
       stream?.on("data", (text) => (this.out += text));
     }
     // At "exit", the end of its output may still be unread.
-    this.#closed = new Promise((closed) => this.#process.once("close", closed));
+    this.#closed = new Promise((closed) => this.#process.once("close", (code, signal) => closed(code ?? `${signal}`)));
   }
 
-  /** The program's exit code. */
-  get ended(): Promise<number | null> {
+  /** The program's exit code, or the signal that has ended it. */
+  get ended(): Promise<number | string> {
     return soon("the end of a program", this.#closed);
   }
 

@@ -443,7 +443,10 @@ describe("steps run one at a time", { concurrency: true }, () => {
   test("so a step is refused even if its outcome is stored", async () => {
     const { queue } = await attempt((job) => job.step("mail", () => {}).then(lose));
 
-    const { state } = await attempt((job) => job.step("outer", () => job.step("mail", () => {})), queue);
+    const { state } = await attempt(
+      (job) => job.step("outer", { inserted: true }, () => job.step("mail", () => {})),
+      queue,
+    );
 
     assert.equal(state, "dead");
   });

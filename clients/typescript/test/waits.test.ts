@@ -5,6 +5,7 @@ import { AsyncResource } from "node:async_hooks";
 import { describe, test } from "node:test";
 
 import {
+  addToOutbox,
   Client,
   type EnqueuedJob,
   type Handler,
@@ -14,7 +15,7 @@ import {
   type WorkerOptions,
 } from "tenure-client";
 
-import { logged, logOf } from "./logs.js";
+import { logged, logOf, warningsOf } from "./logs.js";
 import { LONG } from "./patience.js";
 import { Program, serve, soon, TestProxy, until } from "./server.js";
 
@@ -100,6 +101,30 @@ describe("a wait", { concurrency: true }, () => {
       (job) => client.transaction({ then: [{ txn: { then: [{ enqueue: mail(job) }] } }] }).then(() => pause(job)),
       /`enqueue` with a key outside of a step.*AsyncResource.bind/,
     ],
+    "before an enqueue beside it": [
+      (job) => Promise.all([pause(job), client.enqueue("mails", "")]),
+      /an enqueue to `mails` outside of a step/,
+    ],
+    "after a row in the outbox": [
+      (job) => addToOutbox({ insertRow: async () => {} }, "mails", "").then(() => pause(job)),
+      /an enqueue to `mails` outside of a step/,
+    ],
+    "after a counter in a nested transaction": [
+      (job) =>
+        client
+          .transaction({ then: [{ txn: { then: [{ counter_set: { name: "a", value: 1 } }] } }] })
+          .then(() => pause(job)),
+      /the counter `a` outside of a step/,
+    ],
+    "after a number from a sequence": [(job) => client.next("invoices").then(() => pause(job)), /sequence `invoices`/],
+    "after a reservation without a key": [
+      async (job) => {
+        await client.pool("rooms").create(1);
+        await client.reserve("rooms", nothing);
+        await pause(job);
+      },
+      /the pool `rooms` outside of a step/,
+    ],
     "with a lock that a step has left": [
       (job) => job.step("lock", async () => void (await client.lock(job.id))).then(() => pause(job)),
       /holds a lock/,
@@ -141,6 +166,21 @@ describe("a wait", { concurrency: true }, () => {
       assert.equal(state, "done", lastError);
     });
   }
+
+  test("that has begun continues after a change outside of a step, but the next one does not begin", async () => {
+    const handle = await newJob();
+    await deliver(handle, (job) => job.sleep("first", "1d"));
+    await handle.runNow();
+
+    const { state, lastError } = await deliver(handle, async (job) => {
+      await client.counter("wakes").add();
+      await job.sleep("first", "1d");
+      await job.sleep("second", "1d");
+    });
+
+    assert.equal(state, "dead");
+    assert.match(`${lastError}`, /the sleep `second` follows a change of the counter `wakes`/);
+  });
 
   test("that is not awaited keeps the next step from beginning", async () => {
     const handle = await newJob();
@@ -192,6 +232,31 @@ describe("a wait", { concurrency: true }, () => {
 });
 
 describe("a handle", { concurrency: true }, () => {
+  test("warns of a value that is dropped, and shows it in the status", async () => {
+    const handle = await newJob();
+
+    for (const value of ["yes", "yes", "a secret"]) await handle.send("verdict", value);
+
+    const [dropped, another] = (await handle.status()).droppedValues;
+    assert.deepEqual(
+      [dropped?.name, dropped?.outcome, dropped?.value, another],
+      ["verdict", "conflict", '"a secret"', undefined],
+    );
+    assert.deepEqual(warningsOf("verdict"), [`the value for \`verdict\` of job ${handle.id} was dropped: conflict`]);
+  });
+
+  test("says why a renamed step has stopped its job, and so does the worker", async () => {
+    const handle = await newJob();
+    await deliver(handle, (job) => job.step("charge", nothing).then(() => job.sleep("pause", "1d")));
+    await handle.runNow();
+
+    const { state, queue } = await deliver(handle, (job) => job.step("pay", () => assert.fail("it has run")));
+
+    assert.equal(state, "needs-decision");
+    await assert.rejects(handle.result(), /has not replayed `charge`/);
+    assert.match(logOf(queue).join(), /has not replayed `charge`.*tenure job continue/);
+  });
+
   test("refuses values that would not arrive as they are", async () => {
     for (const value of [null, Buffer.from("paid"), NaN, new Map()]) {
       await assert.rejects(client.job("1-0").send("paid", value), InvalidError);

@@ -58,7 +58,8 @@ async function receiveWebhook(request: IncomingMessage): Promise<Reply> {
 
 /** The cancellation is a job, so that a crash or an outage cannot leave it half done. */
 async function cancel(customer: string): Promise<Reply> {
-  const job = await tenure.enqueue("cancellations", customer, { mergeKey: customer, mergeUntil: "done" });
+  const merge = { mergeKey: customer, mergeUntil: "done", onDuplicate: "return" } as const;
+  const job = await tenure.enqueue("cancellations", customer, merge);
   try {
     await job.result({ wait: "10s" });
     return [200, "cancelled"];

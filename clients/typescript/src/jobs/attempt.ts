@@ -38,6 +38,8 @@ import { isUsageError, releaseForStep, Snooze, uncaughtFailure } from "./job-fai
 
 const PARALLEL_HINT =
   "To work in parallel, enqueue a job for each item, or give each item its own `once` inside one step";
+const LIMITER_HINT =
+  "If jobs share a limiter, the call may be another job's: wrap the limiter's tasks in AsyncResource.bind";
 
 /** How many steps an error lists by name. */
 const LISTED_STEPS_MAX = 10;
@@ -189,6 +191,8 @@ export class AttemptState implements LeaseOwner {
   readonly #runningOnces = new Set<HandlerCall>();
   /** The first call with a key outside of steps. No wait may follow it. */
   #keyedCall: string | undefined;
+  /** The first change outside of steps that a restart would repeat. No new wait may follow it. */
+  #keylessChange: string | undefined;
 
   // What a cleanup has asked about its ended job.
   #unaskedSteps: readonly string[] = [];
@@ -350,6 +354,10 @@ export class AttemptState implements LeaseOwner {
     this.#keyedCall ??= method;
   }
 
+  noteKeylessChange(description: string | undefined): void {
+    this.#keylessChange ??= description;
+  }
+
   /** Why the handler itself must not begin this step or wait, if the phase forbids it. */
   refusalOf(call: HandlerCall): Error | undefined {
     if (!this.hasHandlerReturned) return this.#endedBy;
@@ -390,6 +398,19 @@ export class AttemptState implements LeaseOwner {
     this.#requireSuspendable(wait);
   }
 
+  /** If so, a wait may only continue. A job that is already asleep must not die of a new rule. */
+  get hasKeylessChange(): boolean {
+    return this.#keylessChange !== undefined;
+  }
+
+  endForKeylessChange(wait: HandlerCall): Error {
+    return this.endForMistake(
+      wait,
+      `${labelOf(wait)} follows ${this.#keylessChange} outside of a step: the handler restarts after every wait, ` +
+        `and would repeat the call. Move the call into a step. ${LIMITER_HINT}`,
+    );
+  }
+
   #requireSuspendable(wait: HandlerCall): void {
     const mistake = this.#suspensionMistake(labelOf(wait));
     if (mistake) throw this.endForMistake(wait, mistake);
@@ -413,7 +434,7 @@ export class AttemptState implements LeaseOwner {
       return (
         `${wait} follows \`${this.#keyedCall}\` with a key outside of a step: the key can expire during the wait, ` +
         "and the restarted handler would repeat the call. Move the call into a step. " +
-        "If jobs share a limiter, the call may be another job's: wrap the limiter's tasks in AsyncResource.bind"
+        LIMITER_HINT
       );
     }
     return undefined;

@@ -33,7 +33,8 @@ export interface JobOptions {
   keyRetention?: Duration | number | undefined;
   /**
    * For work that recurs, such as rebuilding an index: no job is added while another job with this
-   * merge key has not started. It cannot be combined with `key`.
+   * merge key has not started. It cannot be combined with `key`. Unless the payload is empty or
+   * `null`, `enqueue` requires `onDuplicate`, which says which payload wins.
    */
   mergeKey?: Id | undefined;
   /** With `done`, `mergeKey` also merges with a job that has started. Default: `started`. */
@@ -138,6 +139,18 @@ export function newJob(payload: unknown, options: JobOptions): Body {
   };
 }
 
+/** Like `newJob`, but refuses a merge that would drop a payload in silence. */
+export function mergeableJob(payload: unknown, options: JobOptions): Body {
+  const job = newJob(payload, options);
+
+  const hasPayload = payload !== null && Boolean(job.payload || job.payload_bytes);
+  if (!hasPayload || !job.merge_key || job.on_duplicate) return job;
+  throw new InvalidError(
+    "mergeKey: a merge keeps only one payload, so say which. " +
+      'Add onDuplicate: "replace" to keep the newer one, or onDuplicate: "return" to keep the first',
+  );
+}
+
 /** Adds one job to a queue. For a duplicate, it returns the earlier job. */
 export async function enqueue(
   calls: Calls,
@@ -146,7 +159,7 @@ export async function enqueue(
   options: EnqueueOptions,
 ): Promise<EnqueuedJob> {
   const { headers, signal } = options;
-  const job = newJob(payload, options);
+  const job = mergeableJob(payload, options);
 
   const span = messagingSpan("send", queue);
   return span.endAfter(async () => {

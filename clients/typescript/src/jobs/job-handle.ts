@@ -10,9 +10,11 @@ import {
   InvalidError,
   isTemporary,
   JobFailedError,
+  jobLabel,
   named,
   NotFoundError,
   NotRetainedError,
+  warn,
 } from "../transport/errors.js";
 import { sleep } from "../transport/signals.js";
 import { messageOf } from "../transport/thrown.js";
@@ -35,7 +37,8 @@ export interface ResultOptions extends CallOptions {
 const RESULT_OPTIONS: KnownOptions<ResultOptions> = { ...CALL_OPTIONS, wait: "other" };
 
 /**
- * What has become of a value. Only `stored` changes anything.
+ * What has become of a value. Only `stored` gives it to the job. The last two outcomes also emit a
+ * process warning, and are listed in the job's `droppedValues`.
  * - `repeat`: the job already has this value under this name.
  * - `conflict`: the name has another value, or belongs to a step or a sleep.
  * - `too-late`: the wait has timed out, or the job is done or cancelled.
@@ -135,7 +138,14 @@ export class JobHandle {
     const options = optionsOf("send", rest, CALL_OPTIONS);
     const body = { name, value: encodeValue(value) };
     const sending = this.#change<{ outcome: SendOutcome }>("/v1/jobs:send", body, options);
-    return (await named("send", sending)).outcome;
+    const { outcome } = await named("send", sending);
+
+    if (outcome === "conflict" || outcome === "too-late") {
+      const { id, queue, key } = this.#name;
+      const job = id === undefined ? `the job of \`${queue}\` with the key \`${key}\`` : jobLabel(id, key);
+      warn(`the value for \`${name}\` of ${job} was dropped: ${outcome}`);
+    }
+    return outcome;
   }
 
   async #readResult<T>(body: Body, options: SendOptions): Promise<T> {

@@ -8,7 +8,8 @@ const RESULT_BYTES_MAX = 16 << 10;
 
 /**
  * A job is `scheduled` for later, `held` behind its group, `leased` while its handler runs, in
- * `backoff` after a failed attempt, and `needs-decision` if the outcome of a step is unknown.
+ * `backoff` after a failed attempt, and `needs-decision` if the outcome of a step is unknown, or
+ * its handler has skipped a step that is done.
  */
 export type JobState =
   | "scheduled"
@@ -42,14 +43,31 @@ export interface JobStatus {
   waitingFor: string[];
   /** The names of the values that were sent to it, but that its handler has not read. */
   unread: string[];
+  /** The last eight values that were sent to it and not stored, oldest first. */
+  droppedValues: DroppedValue[];
   /** Why its last failed attempt has failed, or why it is dead or cancelled. */
   lastError: string | undefined;
-  /** Milliseconds until its pause, wait or lease ends, or until a finished job is deleted. */
+  /**
+   * Milliseconds until its pause, wait or lease ends, or until a finished job is deleted. 0 for a
+   * dead job that stays.
+   */
   remainingMs: number;
   /** The time of the tick or the manual run, if a schedule has enqueued the job. */
   scheduledAt: Date | undefined;
   /** Preview. Its cleanup, if it has ended badly and has one. The job is then final. */
   cleanup: { id: string; state: JobState } | undefined;
+}
+
+/** A value that has conflicted with another, or has come too late. */
+export interface DroppedValue {
+  /** The name under which it was sent. */
+  name: string;
+  /** Why it was not stored. */
+  outcome: "conflict" | "too-late";
+  /** The first 120 bytes of its JSON. */
+  value: string;
+  /** Milliseconds since it was last sent. */
+  ageMs: number;
 }
 
 /** A job in the JSON of the API. Most fields are missing if only its key is still kept. */
@@ -62,9 +80,11 @@ export interface StoredJob {
   progress?: string;
   waiting_for?: string[];
   unread?: string[];
+  dropped_values?: (Omit<DroppedValue, "ageMs"> & { age_ms: string })[];
   remaining_ms?: string;
   headers?: Record<string, string>;
   reason?: string;
+  reason_code?: string;
   cleanup?: JobStatus["cleanup"];
   result?: string;
   result_bytes?: string;
@@ -99,6 +119,12 @@ export function statusOf(job: StoredJob): JobStatus {
     progress: job.progress || undefined,
     waitingFor: job.waiting_for ?? [],
     unread: job.unread ?? [],
+    droppedValues: (job.dropped_values ?? []).map(({ name, outcome, value, age_ms }) => ({
+      name,
+      outcome,
+      value,
+      ageMs: Number(age_ms),
+    })),
     lastError: lastErrorOf(job) || undefined,
     remainingMs: Number(job.remaining_ms ?? 0),
     scheduledAt: tickOf(job.headers),
@@ -147,7 +173,7 @@ function whyUnfinished(job: StoredJob): string {
     case "sleeping":
       return `it sleeps in ${names}`;
     case "needs-decision":
-      return `its step ${names} needs a decision`;
+      return job.reason_code === "steps-changed" ? `${job.reason}` : `its step ${names} needs a decision`;
     case "snoozed":
       return "it is snoozed";
     case "backoff":

@@ -210,9 +210,10 @@ export class Job {
    * Runs one effect of this job once, and returns its result. Later attempts of the job get the
    * stored result, as with `once`. Each step has its own effect key.
    *
-   * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
-   * without commas or control characters, and a job has at most 100. An attempt can use each name
-   * only once.
+   * Steps are found by name, so never rename one. If a new step would begin although the handler
+   * has skipped one that is done, the job stops until someone decides: see `inserted`. A name has 1
+   * to 128 bytes, without commas or control characters, and a job has at most 100. An attempt can
+   * use each name only once.
    *
    * Steps and waits run one at a time: await each before you call the next, and call none inside a
    * step, a `once` or a `settle` function. To work in parallel, enqueue a job for each item, or
@@ -248,6 +249,8 @@ export class Job {
    * - is not awaited, or runs inside or beside a step, a `once` or another wait
    * - begins while the handler holds a lock or an unconfirmed reservation
    * - follows a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
+   * - has not begun in an earlier attempt, and follows any other `enqueue`, or a change of a
+   *   counter, a sequence or a pool, outside of a step
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   wait<T = any>(name: string, timeout: Duration | 0, ...surplus: []): Promise<T | undefined> {

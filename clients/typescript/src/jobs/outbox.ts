@@ -97,7 +97,7 @@ export async function addToOutbox(
 
   const span = messagingSpan("send", queue);
   await span.endAfter(async () => {
-    currentScope()?.admit(OUTBOX_CALL, job);
+    currentScope()?.admit(OUTBOX_CALL, { queue, key: job.key });
 
     // The job carries this span's context to its worker.
     const trace = span.run(() => traceFields(options.headers));

@@ -33,6 +33,11 @@ import { WorkScope } from "./work-scope.js";
 export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" | "failsWith" | "ttl"> {
   /** As for `once`. After `done` without a `result`, the step returns a placeholder. */
   settle?: ((attempt: UnknownAttempt) => StepSettlement<T> | Promise<StepSettlement<T>>) | undefined;
+  /**
+   * Marks a step that a deployment adds before existing ones. It may begin before a job's done
+   * steps are replayed, and stops no job if a rollback removes it. Default: false.
+   */
+  inserted?: boolean | undefined;
 }
 
 const STEP_OPTIONS: KnownOptions<StepOptions> = {
@@ -40,6 +45,7 @@ const STEP_OPTIONS: KnownOptions<StepOptions> = {
   failsWith: "other",
   ttl: "other",
   settle: "function",
+  inserted: "boolean",
 };
 
 type StepSettlement<T> = Settlement<T> | { outcome: "done"; result?: never };
@@ -47,7 +53,7 @@ type StepSettlement<T> = Settlement<T> | { outcome: "done"; result?: never };
 type WaitKind = "wait" | "sleep";
 
 interface WaitResponse {
-  state: "pending" | "received" | "timed-out" | "elapsed";
+  state: "pending" | "received" | "timed-out" | "elapsed" | "not-begun";
   value: string;
 }
 
@@ -198,7 +204,7 @@ export class Steps {
   async #runOrReplay<T>(call: HandlerCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
     const { name } = call;
     this.#attempt.claimName(call);
-    const [{ onUnknown, failsWith, settle, ttl }, work] = this.#splitOrEnd(call, rest);
+    const [{ onUnknown, failsWith, settle, ttl, inserted }, work] = this.#splitOrEnd(call, rest);
 
     // A job is handed over only between steps, and when no `once` is running.
     const job = this.#job;
@@ -224,8 +230,8 @@ export class Steps {
     const warnOfRepeat = (errorType: string, doubt: string) => {
       if (onUnknown === "retry") this.#warnOfRepeat(call, errorType, doubt);
     };
-    const receipt = { job_id: job.id, job_token: job.token };
-    const step = { name, receipt, beforeWork, afterWork, warnOfRepeat };
+    const fields = { job_id: job.id, job_token: job.token, ...(inserted && { inserted }) };
+    const step = { name, fields, beforeWork, afterWork, warnOfRepeat };
     const options = { onUnknown, failsWith, settle, ttl } as WorkOptions<T>;
 
     try {
@@ -264,12 +270,17 @@ export class Steps {
 
   /** Returns the stored outcome of a wait, or suspends the job. */
   async #wait(call: HandlerCall, fields: () => Body): Promise<unknown> {
+    const resumesOnly = this.#attempt.hasKeylessChange;
     const { state, value } = await this.#track(call, async () => {
       this.#attempt.claimName(call);
-      return this.#requestWait(call, fields);
+      return this.#requestWait(call, () => ({ ...fields(), ...(resumesOnly && { resume_only: true }) }));
     });
 
+    // The request knows nothing of a change that another branch has made meanwhile.
+    const isBesideChange = !resumesOnly && this.#attempt.hasKeylessChange;
     this.#attempt.recheckWait(call);
+    if (state === "not-begun" || isBesideChange) throw this.#attempt.endForKeylessChange(call);
+
     if (state === "pending") throw this.#attempt.suspend(call);
     return state === "received" ? jsonOrText(value) : undefined;
   }

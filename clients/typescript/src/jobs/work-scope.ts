@@ -30,6 +30,23 @@ const ALLOWED_CALLS = [
 ];
 const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
 
+/** The calls that matter to a later wait, and their names as changes of a transaction. */
+const CHANGES = new Map([
+  [OUTBOX_CALL, "outbox"],
+  ["/v1/txn:run", "txn"],
+  ["/v1/queues:enqueue", "job_enqueue"],
+  ["/v1/reservations:reserve", "reserve"],
+  ["/v1/reservations:confirm", "reservation_confirm"],
+  ["/v1/pools:restock", "pool_restock"],
+  ["/v1/pools:return", "pool_return"],
+  ["/v1/counters:add", "counter_add"],
+  ["/v1/counters:set", "counter_set"],
+  ["/v1/sequences:next", "sequence_next"],
+]);
+
+// biome-ignore lint/suspicious/noExplicitAny: only the server checks the shape of changes
+type Change = Record<string, any>;
+
 const rejections = shared("rejections", { listener: onUnhandledRejection });
 
 export class WorkScope implements CallScope {
@@ -60,7 +77,12 @@ export class WorkScope implements CallScope {
 
   admit(path: string, body: Body): void {
     if (this.refusesChanges && !isAllowed(path, body)) this.refuseIfEnded();
-    if (!this.#parent) this.attempt.noteKeyedCall(keyedCallOf(path, body));
+    if (this.#parent) return;
+
+    for (const change of changesOf(path, body)) {
+      this.attempt.noteKeyedCall(keyedCallOf(change));
+      this.attempt.noteKeylessChange(describeIfKeyless(change));
+    }
   }
 
   /** The refusal has no cause: if it reaches another job, that job must not snooze or wait. */
@@ -134,19 +156,35 @@ function onUnhandledRejection(reason: unknown): void {
   }
 }
 
-/** Names the method behind a request, if only an expiring key keeps it from happening twice. */
-function keyedCallOf(path: string, body: Body): string | undefined {
-  if (path === OUTBOX_CALL) return body.key ? "addToOutbox" : undefined;
-  if (path === "/v1/queues:enqueue") return keyedChangeOf({ job_enqueue: body });
-  if (path === "/v1/reservations:reserve") return keyedChangeOf({ reserve: body });
-  return path === "/v1/txn:run" ? keyedChangeOf({ txn: body }) : undefined;
+/** Returns what a request may change, in the form of a transaction without nested ones. */
+function changesOf(path: string, body: Body): Change[] {
+  const flatten = (change: Change | undefined): Change[] =>
+    change?.txn ? [change.txn.then, change.txn.otherwise].flat().flatMap(flatten) : [change ?? {}];
+
+  const name = CHANGES.get(path);
+  return name === undefined ? [] : flatten({ [name]: body });
 }
 
-// biome-ignore lint/suspicious/noExplicitAny: only the server checks the shape of changes
-function keyedChangeOf(change: any): string | undefined {
-  const { job_enqueue, reserve, once, txn } = change ?? {};
+/** Names the method behind a change, if only an expiring key keeps it from happening twice. */
+function keyedCallOf({ once, reserve, job_enqueue, outbox }: Change): string | undefined {
   if (once) return "once";
+  if (outbox?.key) return "addToOutbox";
   if (reserve?.key) return reserve.confirm ? "take" : "reserve";
-  if ([job_enqueue?.jobs].flat().some((job) => job?.key)) return "enqueue";
-  return txn && [txn.then, txn.otherwise].flat().map(keyedChangeOf).find(Boolean);
+  return [job_enqueue?.jobs].flat().some((job) => job?.key) ? "enqueue" : undefined;
+}
+
+/** Describes a change that happens again whenever it is repeated. */
+function describeIfKeyless(change: Change): string | undefined {
+  const { job_enqueue, outbox, reserve, pool_return, sequence_next } = change;
+  const counter = change.counter_add ?? change.counter_set;
+  const hold = reserve?.confirm && !reserve.key ? reserve : change.reservation_confirm;
+  const addition = pool_return && !pool_return.key ? pool_return : change.pool_restock;
+
+  if (job_enqueue && ![job_enqueue.jobs].flat().every((job) => job?.key))
+    return `an enqueue to \`${job_enqueue.queue}\``;
+  if (outbox && !outbox.key) return `an enqueue to \`${outbox.queue}\``;
+  if (counter) return `a change of the counter \`${counter.name}\``;
+  if (sequence_next) return `a change of the sequence \`${sequence_next.name}\``;
+  if (hold || addition) return `a change of the pool \`${hold?.pool ?? addition?.name}\``;
+  return undefined;
 }

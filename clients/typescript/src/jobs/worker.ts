@@ -34,6 +34,7 @@ import type { Job } from "./job.js";
 import { failureNack } from "./job-failure.js";
 import { encodeJobResult } from "./job-result.js";
 import { type JobRunner, ReceiveLoop, type SettledReceipt } from "./receive-loop.js";
+import { stoppingAtSigterm } from "./sigterm.js";
 
 /** The options of `worker`. */
 export interface WorkerOptions {
@@ -59,7 +60,7 @@ export interface WorkerOptions {
    */
   jobTimeout?: Duration | number | undefined;
   /**
-   * How long handlers can continue after `signal`, before `job.signal` is aborted. Default: 30 s.
+   * How long handlers can continue after a stop, before `job.signal` is aborted. Default: 30 s.
    *
    * In its second half, a job is handed over to another worker between two steps, without using an
    * attempt. A handler that holds a lock continues while there is time for its longest step so far.
@@ -122,14 +123,16 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
   const visibilityMs = millisOr(options.visibility, "visibility");
   const worker = new Worker(calls, handlers, options);
   const loop = new ReceiveLoop(calls, worker, { queues: [...handlers.keys()], concurrency, visibilityMs });
-  const unlink = link(worker.stopping, options.signal, calls.closed);
-  try {
-    // The loop must not inherit the context of any work that has started this worker.
-    await outsideWork(() => outsideScope(() => loop.run()));
-    return worker.count;
-  } finally {
-    unlink();
-  }
+  return stoppingAtSigterm(async (sigterm) => {
+    const unlink = link(worker.stopping, options.signal, calls.closed, sigterm);
+    try {
+      // The loop must not inherit the context of any work that has started this worker.
+      await outsideWork(() => outsideScope(() => loop.run()));
+      return worker.count;
+    } finally {
+      unlink();
+    }
+  });
 }
 
 class Worker implements JobRunner {
@@ -435,7 +438,10 @@ class Worker implements JobRunner {
 
     await graceOver;
     this.#graceOver.abort();
-    for (const job of this.#running) job.stop("its worker stops");
+    for (const job of this.#running) {
+      log(`${job.label} of \`${job.queue}\` is cut off, because the grace period of its worker is over`);
+      job.stop("its worker stops");
+    }
 
     await idle(STOP_MS);
     for (const abandon of this.#onLeave.values()) abandon();

@@ -125,7 +125,8 @@ export interface Once<T> {
 interface Target extends RecordName {
   step?: {
     name: string;
-    receipt: Body;
+    /** The further fields of its begin call. */
+    fields: Body;
     beforeWork(): void;
     afterWork(): Promise<void>;
     /** Called after storing a failure that would not have counted after an unknown outcome. */
@@ -282,7 +283,7 @@ function beginSettings({ step }: Target, options: WorkOptions): Body {
     fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
     on_unknown: unknownPolicy(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
-    ...step?.receipt,
+    ...step?.fields,
   };
 }
 

@@ -62,6 +62,7 @@ const WAIT_MAX_MS = 86_400_000;
 const EXPIRY_MARGIN_MS = 5000;
 const TAKE_WAIT_MS = 20_000;
 const RETRY_MS = 500;
+const CONFIRM = "/v1/reservations:confirm";
 const EXTEND = "/v1/reservations:extend";
 
 interface Hold {
@@ -141,7 +142,7 @@ export class Reservation {
   async confirm(...rest: [options?: CallOptions]): Promise<void> {
     const { signal } = optionsOf("confirm", rest, CALL_OPTIONS);
     if (this.confirmed) return;
-    currentScope()?.refuseIfEnded();
+    currentScope()?.admit(CONFIRM, this.#hold);
 
     // A confirmation that may have been sent is retried even if a step ends the attempt meanwhile.
     const send = () => outsideScope(() => this.#confirm());
@@ -157,7 +158,7 @@ export class Reservation {
     try {
       while (!this.confirmed) {
         try {
-          await this.#calls.repeat("/v1/reservations:confirm", { ...this.#hold, request: id.meta });
+          await this.#calls.repeat(CONFIRM, { ...this.#hold, request: id.meta });
           this.#state = "confirmed";
         } catch (cause) {
           if (!isTemporary(cause)) throw cause;

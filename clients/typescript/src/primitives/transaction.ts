@@ -1,6 +1,6 @@
 // Several changes in one step, or none.
 
-import { JOB_OPTIONS, type JobOptions, newJob } from "../jobs/enqueue.js";
+import { JOB_OPTIONS, type JobOptions, mergeableJob } from "../jobs/enqueue.js";
 import { Job } from "../jobs/job.js";
 import type { LockGuard } from "../leases/lock.js";
 import { type IdempotencyKey, withCheckedKeys } from "../once/keys.js";
@@ -122,7 +122,7 @@ function wireChange({ enqueue, ack, ...change }: Change): Body {
 
   const { put, once, txn } = change;
   const body: Body = change;
-  if (enqueue) body.job_enqueue = { queue: enqueue.queue, jobs: [newJob(enqueue.payload, enqueue)] };
+  if (enqueue) body.job_enqueue = { queue: enqueue.queue, jobs: [mergeableJob(enqueue.payload, enqueue)] };
   if (ack) body.job_ack = { receipts: [ack.receipt] };
   if (put) body.put = { ...put, value: undefined, ...content("value", put.value) };
   if (once) body.once = { ...once, ops: once.ops?.map(wireChange) };

@@ -24,7 +24,7 @@ export interface CallContext {
 export interface CallScope {
   /** The error that has ended this scope, if any. */
   readonly endedBy: Error | undefined;
-  /** Throws if this call must not be sent. Notes its key, if it has one. */
+  /** Throws if this call must not be sent. Notes it, if it matters to a later wait. */
   admit(path: string, body: Body): void;
   refuseIfEnded(): void;
   /** Runs work in a new scope inside this one. `label` names the work in messages. */

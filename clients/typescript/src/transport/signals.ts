@@ -75,7 +75,12 @@ export function link(controller: AbortController, ...signals: (AbortSignal | und
 
 const stopping = shared("stopping", { hasBegun: false });
 
-/** @internal Whether `stopSignal` has received a signal. */
+/** @internal */
+export function noteStopping(): void {
+  stopping.hasBegun = true;
+}
+
+/** @internal Whether `stopSignal` or a worker has received a signal. */
 export function isStopping(): boolean {
   return stopping.hasBegun;
 }
@@ -92,7 +97,7 @@ export function stopSignal(...names: EndSignal[]): AbortSignal {
   const wanted = names.length > 0 ? names : (["SIGTERM", "SIGINT"] as const satisfies EndSignal[]);
   const end = (name: string) => {
     for (const other of wanted) process.removeListener(other, end);
-    stopping.hasBegun = true;
+    noteStopping();
     stop.abort(new DOMException(`the process got ${name}`, "AbortError"));
   };
   for (const name of wanted) process.on(name, end);

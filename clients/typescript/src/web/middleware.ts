@@ -315,6 +315,7 @@ function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): 
     key_retention_ms: retentionMillis(options.keyRetention, "keyRetention") ?? DEFAULTS.key_retention_ms,
     attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
     on_unknown: unknownPolicy(options),
+    ...(options.profile === "webhook" && { webhook: true }),
   };
   if (settings.retention_ms < RETENTION_MIN_MS) {
     throw new InvalidError(`retention: ${inspect(options.retention)} is too short: use at least a minute`);

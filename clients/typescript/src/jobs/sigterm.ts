@@ -1,0 +1,40 @@
+// Stops the workers of a program that has no handler for SIGTERM.
+//
+// Node.js would end such a program at once, and leave the outcome of each running step unknown. So
+// the workers stop gracefully, and the last one raises the signal again. The program then ends as
+// it would have.
+//
+// The program may add its handler after a worker has started. So the listener is always there, and
+// looks for others when the signal arrives.
+
+import { shared } from "../transport/copies.js";
+import { noteStopping } from "../transport/signals.js";
+
+const sigterm = shared("sigterm", { workers: 0, stop: new AbortController(), listener: onSigterm });
+
+/** Runs a worker with a signal that is aborted by a SIGTERM that the program does not handle. */
+export async function stoppingAtSigterm<T>(run: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  // This listener comes first, because one that was added with `once` is gone after its call.
+  if (sigterm.workers === 0) process.prependOnceListener("SIGTERM", sigterm.listener);
+  sigterm.workers += 1;
+
+  try {
+    return await run(sigterm.stop.signal);
+  } finally {
+    sigterm.workers -= 1;
+    if (sigterm.workers === 0) endListening();
+  }
+}
+
+/** It has already been removed, so a second signal has its usual effect. */
+function onSigterm(): void {
+  if (process.listenerCount("SIGTERM") > 0) return;
+
+  noteStopping();
+  sigterm.stop.abort(new DOMException("the process got SIGTERM", "AbortError"));
+}
+
+function endListening(): void {
+  process.off("SIGTERM", sigterm.listener);
+  if (sigterm.stop.signal.aborted) process.kill(process.pid, "SIGTERM");
+}
