@@ -48,6 +48,7 @@ type jobAttempt struct {
 	names     map[string]bool // every name that the attempt has used
 	running   []*workScope    // each step, Once and wait in progress, the oldest first
 	keyedCall string          // a call outside of steps that has used a key
+	keyless   string          // describes a change outside of steps that a restart would repeat
 	failures  map[string]int  // for each step that has failed, how many had begun by then
 
 	// What a cleanup has asked about its ended job.
@@ -124,7 +125,7 @@ func (a *jobAttempt) admit(scope *workScope, stack callStack) error {
 	}
 
 	if scope.kind == onceKind {
-		scope.parent.noteKeyedCall("Once")
+		scope.parent.noteOutsideStep(&a.keyedCall, "Once")
 	} else if scope.kind.needsUniqueName() {
 		a.names[scope.name] = true
 	}
@@ -290,10 +291,18 @@ func (a *jobAttempt) checkMayWait(wait *workScope) error {
 	return nil
 }
 
-// noteKeyedCall remembers a call with a key, unless it is inside a step, which a restarted handler
-// does not repeat. The caller holds the mutex.
-func (s *workScope) noteKeyedCall(call string) {
-	if call == "" || s.attempt.keyedCall != "" {
+// keylessChange describes a change after which a wait may continue, but not begin. A job that is
+// already asleep must not die of a new rule.
+func (a *jobAttempt) keylessChange() string {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.keyless
+}
+
+// noteOutsideStep remembers the first call of a kind, unless it is inside a step, which a restarted
+// handler does not repeat. The caller holds the mutex.
+func (s *workScope) noteOutsideStep(first *string, call string) {
+	if call == "" || *first != "" {
 		return
 	}
 
@@ -303,7 +312,7 @@ func (s *workScope) noteKeyedCall(call string) {
 		}
 	}
 	if !readCallStack().isInStep {
-		s.attempt.keyedCall = call
+		*first = call
 	}
 }
 
@@ -392,12 +401,13 @@ func (s *workScope) changeRefusal(call string) error {
 	return nil
 }
 
-// admitChange notes the key of a change for later waits, or returns why the change is refused.
+// admitChange notes a change for later waits, or returns why the change is refused.
 func (s *workScope) admitChange(call string, body Fields) error {
 	s.attempt.mu.Lock()
 	defer s.attempt.mu.Unlock()
 
-	s.noteKeyedCall(keyedCallIn(call, body))
+	s.noteOutsideStep(&s.attempt.keyedCall, keyedCallIn(call, body))
+	s.noteOutsideStep(&s.attempt.keyless, keylessChangeIn(call, body))
 	return s.changeRefusal(call)
 }
 

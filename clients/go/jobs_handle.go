@@ -49,9 +49,19 @@ type JobStatus struct {
 	WaitingFor  []string      // the names of the waits, sleeps or undecided steps that hold it up
 	Unread      []string      // the names of the values that were sent, but that it has not read
 	LastError   string        // the newest error of an attempt, and why the job is dead or cancelled
-	Remaining   time.Duration // until its pause, lease or retention ends; 0 if it is ready or held
+	Remaining   time.Duration // until its pause, lease or retention ends; 0 if it has none
 	ScheduledAt time.Time     // the tick of the schedule that has made it, or the zero time
 	Cleanup     *JobCleanup   // nil unless it has ended badly and has a cleanup, which makes it final
+
+	DroppedValues []DroppedValue // the last eight that were sent and not stored, oldest first
+}
+
+// DroppedValue is a value that has conflicted with another, or has come too late.
+type DroppedValue struct {
+	Name    string        // the name under which it was sent
+	Outcome SendOutcome   // SendConflict or SendTooLate
+	Value   string        // the first 120 bytes of its JSON
+	Age     time.Duration // since it was last sent
 }
 
 // Status reads the job. If only its key is still kept, only ID, Queue, Key and State are set.
@@ -59,6 +69,11 @@ func (j JobHandle) Status(ctx context.Context) (JobStatus, error) {
 	job, err := j.read(ctx, 0)
 	if ended, isKnown := jobOfKey(err); isKnown {
 		return JobStatus{ID: ended.ID, Queue: j.queue, Key: j.key, State: ended.State}, nil
+	}
+
+	var dropped []DroppedValue
+	for _, it := range job.Dropped {
+		dropped = append(dropped, DroppedValue{it.Name, it.Outcome, it.Value, millis(it.AgeMs)})
 	}
 
 	return JobStatus{
@@ -74,6 +89,8 @@ func (j JobHandle) Status(ctx context.Context) (JobStatus, error) {
 		Remaining:   millis(job.Remaining),
 		ScheduledAt: tickOf(job.Headers),
 		Cleanup:     job.Cleanup,
+
+		DroppedValues: dropped,
 	}, err
 }
 
@@ -103,7 +120,8 @@ func (j JobHandle) RunNow(ctx context.Context) (wasWoken bool, _ error) {
 // SendOutcome says what has become of a value that was sent to a job.
 type SendOutcome string
 
-// The outcomes of [JobHandle.Send]. Only SendStored has changed anything.
+// The outcomes of [JobHandle.Send]. Only SendStored has given the value to the job. The last two
+// are also logged, and listed in the job's DroppedValues.
 const (
 	SendStored   SendOutcome = "stored"   // it is the first value under its name
 	SendRepeat   SendOutcome = "repeat"   // an equal value was stored before
@@ -128,6 +146,10 @@ func (j JobHandle) Send(ctx context.Context, name string, value any) (SendOutcom
 
 	var reply struct{ Outcome SendOutcome }
 	err = j.change(ctx, "jobs:send", Fields{"name": name, "value": string(text)}, &reply)
+	if reply.Outcome == SendConflict || reply.Outcome == SendTooLate {
+		j.client.log.Warn("tenure: a value for a job was dropped",
+			"job", j.ID, "queue", j.queue, "key", j.key, "name", name, "outcome", reply.Outcome)
+	}
 	return reply.Outcome, err
 }
 

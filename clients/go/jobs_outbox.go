@@ -72,7 +72,11 @@ func (c *Client) AddToOutbox(
 	if tx.exec == nil {
 		return invalid("the OutboxTx is empty: make it with PostgresTx, MySQLTx, SQLiteTx or PgxTx")
 	}
-	job, err := newJob(payload, options)
+	o, err := collect(options)
+	if err != nil {
+		return err
+	}
+	job, err := o.job(payload)
 	if err != nil {
 		return err
 	}
@@ -85,7 +89,7 @@ func (c *Client) AddToOutbox(
 	if err != nil {
 		return err
 	}
-	if err := callContextOf(ctx).scope.admitCall(outboxCall, job); err != nil {
+	if err := callContextOf(ctx).scope.admitCall(outboxCall, Fields{"queue": queue, "key": job["key"]}); err != nil {
 		return err
 	}
 	return tx.insert(ctx, row)

@@ -42,14 +42,18 @@ func (keyOption) forReserve()  {}
 
 // MergeKey merges requests for recurring work, such as rebuilding an index: while a job with this
 // key waits for its first delivery, no other is added. With IdempotencyKey, it is ErrInvalid.
+// With a payload, Enqueue requires one of the OnDuplicate options, which says which payload wins.
 func MergeKey(key Key) JobOption { return keyOption{"merge_key", key} }
 
 // MergeUntilDone makes MergeKey also merge with a job that has started, until that job has ended.
 func MergeUntilDone() JobOption { return Fields{"merge_scope": "UNTIL_DONE"} }
 
 // OnDuplicateReplace gives the new payload to the job that has the same MergeKey. The call is
-// refused if that job has started. By default, the job keeps its payload.
+// refused if that job has started.
 func OnDuplicateReplace() JobOption { return Fields{"on_duplicate": "REPLACE_PAYLOAD"} }
+
+// OnDuplicateReturn returns the earlier job, which keeps its payload.
+func OnDuplicateReturn() JobOption { return Fields{"on_duplicate": "RETURN_EXISTING"} }
 
 // OnDuplicateError returns ErrDuplicate if the IdempotencyKey or MergeKey is taken, instead of the
 // earlier job.
@@ -85,6 +89,10 @@ func newJob(payload []byte, options []JobOption) (Fields, error) {
 	o, err := collect(options)
 	if err != nil {
 		return nil, err
+	}
+	if len(payload) > 0 && o.fields["merge_key"] != nil && o.fields["on_duplicate"] == nil {
+		return nil, invalid("a MergeKey keeps only one payload, so say which: add tenure.OnDuplicateReplace() " +
+			"to keep the newer one, or tenure.OnDuplicateReturn() to keep the first")
 	}
 	return o.job(payload)
 }

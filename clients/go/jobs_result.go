@@ -140,6 +140,13 @@ type storedJob struct {
 	WaitingFor               []string `json:"waiting_for"`
 	Unread                   []string
 	Cleanup                  *JobCleanup
+	ReasonCode               string `json:"reason_code"`
+
+	Dropped []struct {
+		Name, Value string
+		Outcome     SendOutcome
+		AgeMs       int64 `json:"age_ms,string"`
+	} `json:"dropped_values"`
 }
 
 func willNotRun(state string) bool { return state == "dead" || state == "cancelled" }
@@ -179,6 +186,9 @@ func (j storedJob) describeState() string {
 	case "sleeping":
 		return "it sleeps in " + names
 	case "needs-decision":
+		if j.ReasonCode == "steps-changed" {
+			return j.Reason
+		}
 		return "its step " + names + " needs a decision"
 	case "snoozed":
 		return "it is snoozed"

@@ -6,8 +6,10 @@ package tenure
 import (
 	"context"
 	"errors"
+	"fmt"
 	"reflect"
 	"runtime"
+	"slices"
 	"strings"
 )
 
@@ -98,7 +100,7 @@ func (s *workScope) admitCall(call string, body Fields) error {
 // keyedCallIn names the call that uses a key in a request, or in a part of a transaction. If there
 // is none, it returns "".
 func keyedCallIn(call string, body Fields) string {
-	hasKey := body["key"] != nil && body["key"] != ""
+	hasKey := !lacksKey(body)
 	switch call {
 	case "idempotency:once", "once":
 		return "Once"
@@ -116,20 +118,66 @@ func keyedCallIn(call string, body Fields) string {
 		if hasKey {
 			return "AddToOutbox"
 		}
-	case "queues:enqueue", "job_enqueue", "txn:run", "then", "otherwise":
-		for name, value := range body {
-			parts, _ := value.([]Fields)
-			if part, isSingle := value.(Fields); isSingle {
-				parts = []Fields{part}
-			}
-			for _, part := range parts {
-				if found := keyedCallIn(name, part); found != "" {
-					return found
-				}
+	case "queues:enqueue", "job_enqueue", "txn:run", "txn", "then", "otherwise":
+		return findInParts(body, keyedCallIn)
+	}
+	return ""
+}
+
+// keylessChangeIn describes a change that happens again whenever a request, or a part of a
+// transaction, is repeated. If there is none, it returns "".
+func keylessChangeIn(call string, body Fields) string {
+	describe := func(what, field string) string { return fmt.Sprintf("%s `%v`", what, body[field]) }
+
+	switch call {
+	case "queues:enqueue", "job_enqueue":
+		if slices.ContainsFunc(requestParts(body["jobs"]), lacksKey) {
+			return describe("an enqueue to", "queue")
+		}
+	case outboxCall:
+		if lacksKey(body) {
+			return describe("an enqueue to", "queue")
+		}
+	case "counters:add", "counter_add", "counters:set", "counter_set":
+		return describe("a change of the counter", "name")
+	case "sequences:next", "sequence_next":
+		return describe("a change of the sequence", "name")
+	case "reservations:confirm", "reservation_confirm":
+		return describe("a change of the pool", "pool")
+	case "reservations:reserve", "reserve":
+		if lacksKey(body) && body["confirm"] == true {
+			return describe("a change of the pool", "pool")
+		}
+	case "pools:restock", "pool_restock", "pools:return", "pool_return":
+		if lacksKey(body) {
+			return describe("a change of the pool", "name")
+		}
+	case "txn:run", "txn", "then", "otherwise":
+		return findInParts(body, keylessChangeIn)
+	}
+	return ""
+}
+
+func lacksKey(body Fields) bool { return body["key"] == nil || body["key"] == "" }
+
+// findInParts returns the first text that describe has for a part of a request.
+func findInParts(body Fields, describe func(name string, part Fields) string) string {
+	for name, value := range body {
+		for _, part := range requestParts(value) {
+			if found := describe(name, part); found != "" {
+				return found
 			}
 		}
 	}
 	return ""
+}
+
+func requestParts(value any) []Fields {
+	if part, isSingle := value.(Fields); isSingle {
+		return []Fields{part}
+	}
+	parts, _ := value.([]Fields)
+	return parts
 }
 
 // callStack says what a goroutine is running. Its context cannot: goroutines share one, and a

@@ -12,9 +12,12 @@ import (
 // Step runs one effect of a job once, and returns its stored value, encoded as in [OnceJSON]. Work
 // that has no value returns struct{}. Each step has its own effect key.
 //
-// Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
-// without commas or control characters, and a job has at most 100. An invalid name or option, or
-// a name that is used twice in one attempt, is ErrInvalid, and makes the job a dead letter.
+// Steps are found by name, so never rename one. If a new step would begin although the handler has
+// skipped one that is done, the job stops until someone decides: see [Inserted].
+//
+// A name has 1 to 128 bytes, without commas or control characters, and a job has at most 100. An
+// invalid name or option, or a name that is used twice in one attempt, is ErrInvalid, and makes the
+// job a dead letter.
 //
 // Steps run one at a time. Call Step in the handler's own goroutine, and not inside a step, Once or
 // Settle. Otherwise its work does not begin, and the job becomes a dead letter, even if the step
@@ -56,6 +59,19 @@ func Step[T any](
 	return value, err
 }
 
+// Inserted marks a step that a deployment adds before existing ones. It may begin before a job's
+// done steps are replayed, and stops no job if a rollback removes it.
+const Inserted = insertedOption(true)
+
+type insertedOption bool
+
+func (insertedOption) forStep() {}
+
+func (i insertedOption) applyToWork(o *workOptions) error {
+	o.fields["inserted"] = bool(i)
+	return nil
+}
+
 // runStep runs or replays a step as a Once that belongs to the job.
 func runStep[T any](
 	ctx context.Context, job *Job, scope *workScope, work func(context.Context, Attempt) (T, error),
@@ -72,7 +88,7 @@ func runStep[T any](
 
 	o.step = name
 	o.scope = job.stepScope
-	o.fields = Fields{"job_id": job.ID, "job_token": job.Token}
+	o.fields["job_id"], o.fields["job_token"] = job.ID, job.Token
 	if o.onUnknown == Retry {
 		o.afterFailure = func(cause error) { job.warnOfRepeat(o, cause) }
 	}

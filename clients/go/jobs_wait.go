@@ -36,6 +36,8 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 //   - It is called inside a step, Once or Settle. The outcome of that work is then unknown.
 //   - The handler holds a Lock or an unconfirmed Reservation.
 //   - The handler has called Once, or Enqueue, Take or Reserve with a key, outside of a step.
+//   - The wait has not begun in an earlier attempt, and follows any other Enqueue, or a change of a
+//     counter, a sequence or a pool, outside of a step.
 //
 // It also becomes a dead letter if the value is not a T.
 func WaitFor[T any](ctx context.Context, job *Job, name string, timeout time.Duration) (value T, ok bool, err error) {
@@ -65,6 +67,11 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 	}
 
 	return j.attempt.run(ctx, waitKind, name, func(scope *workScope) error {
+		change := j.attempt.keylessChange()
+		if change != "" {
+			details["resume_only"] = true
+		}
+
 		reply, err := j.sendWait(name, details)
 		if err != nil {
 			return j.handleBeginError(name, err)
@@ -76,6 +83,10 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 		}
 
 		switch {
+		case reply.State == "not-begun":
+			return mistake(invalid("%v follows %s outside of a step: "+
+				"the handler restarts after every wait, and would repeat the call. "+
+				"Move the call into a step, and pass it the context of that step", scope, change))
 		case reply.State == "pending":
 			return errSuspended
 		case reply.State == "received" && decode != nil:

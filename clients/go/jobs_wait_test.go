@@ -3,6 +3,7 @@ package tenure
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -92,6 +93,66 @@ func TestAKeyInATransactionMustNotPrecedeAWait(t *testing.T) {
 	}
 }
 
+func TestAChangeWithoutAKeyMustNotPrecedeANewWait(t *testing.T) {
+	t.Parallel()
+	client, name := connect(t), unique()
+	check(t, client.Pool(name).Create(t.Context(), 1))
+	add := OpAdd(client.Counter(name), 1)
+
+	for _, it := range []struct {
+		description string
+		change      func(context.Context)
+	}{
+		{"an enqueue to", func(ctx context.Context) { client.Enqueue(ctx, name, nil, MergeKey(7)) }},
+		{"a change of the counter", func(ctx context.Context) { client.Transaction().Then(add).Commit(ctx) }},
+		{"a change of the sequence", func(ctx context.Context) { client.Next(ctx, name, 1) }},
+		{"a change of the pool", func(ctx context.Context) { client.Pool(name).Restock(ctx, 1) }},
+		{"a change of the pool", func(ctx context.Context) {
+			hold, _ := client.Reserve(ctx, name, 1)
+			hold.Confirm(ctx)
+		}},
+	} {
+		added := startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
+			it.change(ctx)
+			Sleep(ctx, job, "pause", 0)
+			return nil
+		})
+		wantsDead(t, added, it.description+" `"+name+"` outside of a step")
+	}
+}
+
+func TestADroppedValueIsLoggedAndShownInTheStatus(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	log := recordLog(client)
+	added, err := client.Enqueue(t.Context(), unique(), nil)
+	check(t, err)
+
+	for _, value := range []string{"yes", "yes", "a secret"} {
+		check(t, errorOf(added.Send(t.Context(), "verdict", value)))
+	}
+
+	status, err := added.Status(t.Context())
+	check(t, err)
+	if got := status.DroppedValues; len(got) != 1 || got[0].Outcome != SendConflict || got[0].Value != `"a secret"` {
+		t.Errorf("the dropped values are %v", got)
+	}
+	log.wants(t, "name=verdict outcome=conflict", 1)
+	log.wants(t, "secret", 0)
+}
+
+func TestTheResultOfAJobSaysThatARenamedStepHasStoppedIt(t *testing.T) {
+	t.Parallel()
+	added := startJobWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
+		Step(ctx, job, fmt.Sprint("charge-", job.Token), returning("paid"))
+		return Snooze(time.Millisecond)
+	})
+
+	eventually(t, "the job is stopped", func() bool {
+		return strings.Contains(added.Result(t.Context(), nil).Error(), "has not replayed `charge-")
+	})
+}
+
 func TestAWaitMayFollowWorkThatHasEnded(t *testing.T) {
 	t.Parallel()
 	client, name := connect(t), unique()
@@ -99,11 +160,11 @@ func TestAWaitMayFollowWorkThatHasEnded(t *testing.T) {
 		session, _ := client.Session(ctx)
 		session.Lock(ctx, name)
 		session.End(ctx)
-		client.Enqueue(ctx, name, nil, MergeKey(7))
 
 		// Either the stack or the context shows that a call is inside a step.
 		Step(ctx, job, "mail", func(working context.Context, _ Attempt) (string, error) {
 			client.Enqueue(ctx, name, nil, IdempotencyKey(1))
+			client.Enqueue(ctx, name, nil)
 			return "", recovering(func() error {
 				_, err := client.Once(working, name, returning(""), Scope("work"))
 				return err

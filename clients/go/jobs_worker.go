@@ -244,7 +244,12 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	warn := func(error) { job.supervisor.enforce(handlerUnaware) }
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
+	unwatch := context.AfterFunc(graceCtx, func() {
+		w.client.log.Warn("tenure: a job is cut off, because the grace period of its worker is over",
+			job.logFields()...)
+	})
 	result, late := w.runHandler(working, job)
+	unwatch()
 	defer job.attempt.noteReported()
 	job.progress.close()
 

@@ -95,6 +95,22 @@ func TestAHandlerDecisionAppliesEvenIfTheWorkerStops(t *testing.T) {
 	}
 }
 
+func TestAJobThatOutlastsTheGracePeriodIsLogged(t *testing.T) {
+	t.Parallel()
+	client, queue := connect(t), unique()
+	log := recordLog(client)
+	check(t, errorOf(client.Enqueue(t.Context(), queue, nil)))
+	running, stop := context.WithCancel(t.Context())
+
+	check(t, client.Worker(queue, func(ctx context.Context, _ *Job) error {
+		stop()
+		<-ctx.Done()
+		return ctx.Err()
+	}, Grace(0)).Run(running))
+
+	log.wants(t, "a job is cut off", 1)
+}
+
 func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 	t.Parallel()
 	client := connect(t)

@@ -308,7 +308,7 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 		return nil
 	}
 	// After this refusal, a deferred Cancel must still release the hold.
-	if err := callContextOf(ctx).scope.admitCall("reservations:confirm", nil); err != nil {
+	if err := callContextOf(ctx).scope.admitCall("reservations:confirm", r.ref()); err != nil {
 		return err
 	}
 

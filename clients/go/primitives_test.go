@@ -131,7 +131,7 @@ func TestKeysEndWithTheirSession(t *testing.T) {
 	wants(t, err, ErrNotFound)
 }
 
-func TestAnOptionThatWouldHaveNoEffectIsRefused(t *testing.T) {
+func TestAnArgumentThatWouldBeIgnoredOrMisreadIsRefused(t *testing.T) {
 	t.Parallel()
 	client, ctx, name := connect(t), t.Context(), unique()
 
@@ -140,6 +140,9 @@ func TestAnOptionThatWouldHaveNoEffectIsRefused(t *testing.T) {
 		errorOf(client.Lock(ctx, name, Shared(), Permits(1, 2))),
 		errorOf(client.Enqueue(ctx, name, nil, MergeUntilDone())),
 		errorOf(client.Enqueue(ctx, name, nil, OnDuplicateError())),
+		errorOf(client.Enqueue(ctx, name, []byte("5"), MergeKey("lamp"))),
+		errorOf(client.Transaction().Then(OpEnqueue(name, []byte("5"), MergeKey("lamp"))).Commit(ctx)),
+		errorOf(client.Registry().Register(ctx, "shop", "", 80)),
 		errorOf(client.Enqueue(ctx, name, nil, ExpireAfter(60))),
 		errorOf(client.Enqueue(ctx, name, nil, KeyRetention(time.Hour))),
 		errorOf(client.Transaction().Then(OpEnqueue(name, nil, OnDuplicateError())).Commit(ctx)),

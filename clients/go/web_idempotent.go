@@ -493,7 +493,9 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	}
 	owner := m.ownerFor(r, key)
 	details := Fields{"note": note(r), "key_retention_ms": m.keyRetention.Milliseconds()}
-	if !m.isWebhook {
+	if m.isWebhook {
+		details["webhook"] = true
+	} else {
 		details["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)}
 	}
 	o := m.optionsFor(r, copied.bytes, owner)

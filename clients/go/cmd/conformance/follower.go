@@ -45,12 +45,6 @@ func startFollower(c *tenure.Client, l line) (follower, error) {
 
 func followSettings(ctx context.Context, c *tenure.Client, l line) (_ *tenure.Settings[string], err error) {
 	a := l.Args
-	if a.Namespace != "" {
-		if c, err = tenure.New(tenure.Options{Namespace: a.Namespace}); err != nil {
-			return nil, err
-		}
-	}
-
 	validate := func(content string) error {
 		time.Sleep(a.Callback.duration())
 		if number, err := strconv.Atoi(content); a.Max != nil && (err != nil || number > *a.Max) {

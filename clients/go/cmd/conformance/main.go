@@ -219,6 +219,13 @@ type checked interface{ Check() error }
 
 func (d *driver) call(ctx context.Context, l line) (response, error) {
 	c, a := d.client, l.Args
+	if a.Namespace != "" {
+		var err error
+		if c, err = tenure.New(tenure.Options{Namespace: a.Namespace}); err != nil {
+			return nil, err
+		}
+	}
+
 	switch l.Call {
 	case "session":
 		session, err := c.Session(ctx, tenure.TTL(a.TTL.duration()))
@@ -445,6 +452,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		add(a.MergeKey != "", tenure.MergeKey(a.MergeKey))
 		add(a.MergeUntil == "done", tenure.MergeUntilDone())
 		add(a.OnDuplicate == "replace", tenure.OnDuplicateReplace())
+		add(a.OnDuplicate == "return", tenure.OnDuplicateReturn())
 		add(a.OnDuplicate == "error", tenure.OnDuplicateError())
 		add(a.Group != "", tenure.Group(a.Group))
 		add(a.Tenant != "", tenure.Tenant(a.Tenant))

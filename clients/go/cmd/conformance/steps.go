@@ -33,6 +33,7 @@ type step struct {
 	TTL               ms `json:"ttl_ms"`
 	Enqueue, Seen     string
 	Cancellable       bool
+	Inserted          bool
 	Wait              *ms `json:"wait_ms"`
 	Sleep             *ms `json:"sleep_ms"`
 	Inside            string
@@ -44,7 +45,8 @@ type step struct {
 	Try, Undo, Steps []step
 	Pause            *ms    `json:"pause_ms"`
 	UntilKey         string `json:"until_key"`
-	Keyed, Locked    string
+	Keyed, Keyless   string
+	Locked           string
 
 	Ended     bool
 	Outcome   string
@@ -215,8 +217,8 @@ func (s step) runUncaught(ctx context.Context, c *tenure.Client, job *tenure.Job
 		return s.runTry(ctx, c, job)
 	case s.Locked != "":
 		return runSteps(ctx, c, job, s.Steps, s.Locked)
-	case s.Keyed != "":
-		return nil, s.runKeyed(ctx, c, job)
+	case s.Keyed != "" || s.Keyless != "":
+		return nil, s.runChange(ctx, c, job)
 	case s.UntilKey != "":
 		return nil, awaitKey(context.WithoutCancel(ctx), c, s.UntilKey)
 	case s.Pause != nil:
@@ -308,19 +310,26 @@ func (s step) runTry(ctx context.Context, c *tenure.Client, job *tenure.Job) (an
 	return nil, cmp.Or(err, errUndone)
 }
 
-func (s step) runKeyed(ctx context.Context, c *tenure.Client, job *tenure.Job) error {
+func (s step) runChange(ctx context.Context, c *tenure.Client, job *tenure.Job) error {
 	if s.Inside != "step" {
-		return s.callWithKey(ctx, c)
+		return s.change(ctx, c)
 	}
 
 	work := func(ctx context.Context, _ tenure.Attempt) (any, error) {
-		return nil, s.callWithKey(ctx, c)
+		return nil, s.change(ctx, c)
 	}
 	_, err := tenure.Step(ctx, job, s.Name, work, tenure.Retry, longTTL)
 	return err
 }
 
-func (s step) callWithKey(ctx context.Context, c *tenure.Client) (err error) {
+func (s step) change(ctx context.Context, c *tenure.Client) (err error) {
+	switch s.Keyless {
+	case "enqueue":
+		_, err = c.Enqueue(ctx, "mails", []byte(s.Name))
+	case "counter":
+		_, err = c.Counter(s.Name).Add(ctx, 1)
+	}
+
 	switch s.Keyed {
 	case "once":
 		work := func(context.Context, tenure.Attempt) (string, error) { return "done", nil }
@@ -343,6 +352,7 @@ func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job) (a
 	onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
 	ttl := cmp.Or(tenure.TTL(s.TTL.duration()), longTTL)
 	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl, declaring(s.Declare)}
+	options = addIf(options, s.Inserted, tenure.StepOption(tenure.Inserted))
 
 	work := func(ctx context.Context, attempt tenure.Attempt) (string, error) {
 		for s.AwaitsCancel && !job.CancelRequested() {
