@@ -1,8 +1,9 @@
 package main
 
-// With -payments, customers pay until they have a receipt, while members, databases and application
-// processes fail. Near the end, all members are destroyed under load and restored. Finally every
-// customer repeats the request, and charges, mails and stock are counted.
+// With -payments, most customers pay until they have a receipt, while members, databases and application
+// processes fail. Near the end, all members are destroyed under load and restored. Finally they
+// repeat their requests, and charges, mails and stock are counted. The other customers never retry,
+// so Tenure must report each of their charges that has no order.
 //
 // This file has the course of a run, its processes and its customers. shop.go has the routes, and
 // docs/internals/payments.md explains what the result means.
@@ -36,6 +37,8 @@ import (
 const (
 	patience  = 5 * time.Minute // a payment without a receipt after this time is lost
 	faultTime = 6 * time.Second // the usual length of a fault, for spreading the payments
+
+	reportDelay = 15 * time.Minute // until Tenure reports an attempt that nobody has retried
 )
 
 // paymentsRun is one run of -payments.
@@ -128,9 +131,9 @@ func (p *paymentsRun) run() (err error) {
 	p.took = p.now()
 	close(p.closing)
 	p.returning.Wait()
-	fmt.Printf("every customer repeats the request, at %v\n", round(p.now()))
+	fmt.Printf("the customers repeat their requests, at %v\n", round(p.now()))
 	_ = inParallel(len(p.payments), func(id int) error {
-		if routeOf(id).entry != viaNothing && p.payments[id].outcomes[0] != "" {
+		if routeOf(id).entry != viaNothing && p.payments[id].mayClickAgain() {
 			p.pay(id)
 		}
 		return nil
@@ -140,7 +143,11 @@ func (p *paymentsRun) run() (err error) {
 		p.payments[id].effects = p.provider.effects[id]
 	}
 	p.stockAfter, err = p.countStock()
-	return cmp.Or(err, p.readDatabase())
+	if err = cmp.Or(err, p.readDatabase()); err != nil {
+		return err
+	}
+	p.check("charges without an order are reported", p.awaitReports())
+	return nil
 }
 
 // machineTicks returns the idle and the total CPU time of the machine.
@@ -345,7 +352,7 @@ func (p *paymentsRun) startCustomer(id int) {
 		if it.ended = p.now(); entry == viaCheckout {
 			p.shopping.Done()
 		}
-		if it.rng.IntN(10) == 0 && it.outcomes[0] != "" {
+		if it.rng.IntN(10) == 0 && it.mayClickAgain() {
 			p.returning.Go(func() {
 				if sleep(upTo(it.rng, 2*time.Minute), p.closing) {
 					p.clicks.Add(1)
@@ -378,7 +385,7 @@ func (p *paymentsRun) pay(id int) {
 			second.Go(func() { p.send(method, 1-server, id) })
 		}
 		status, header, body := p.send(method, server, id)
-		if second.Wait(); chance == 1 {
+		if second.Wait(); chance == 1 && !neverRetries(id) {
 			continue
 		}
 		switch advice := header.Get("Idempotency-Retry"); {
@@ -393,6 +400,9 @@ func (p *paymentsRun) pay(id int) {
 				outcome = unknownMail
 			}
 		}
+		if outcome == "" && neverRetries(id) {
+			outcome = leftShop
+		}
 		if status != http.StatusOK {
 			it.lastError = fmt.Sprint(round(p.now()), ": ", status, " ", body)
 		}
@@ -403,12 +413,21 @@ func (p *paymentsRun) pay(id int) {
 	it.outcomes = append(it.outcomes, outcome)
 }
 
+// neverRetries is true for one customer in four who pays in a single request. An accepted job would
+// finish without its customer.
+func neverRetries(id int) bool {
+	entry := routeOf(id).entry
+	return (entry == viaMiddleware || entry == viaGate) && id/len(routes)%4 == 3
+}
+
+func idempotencyKey(id int) string { return fmt.Sprintf("%.16x", sha256.Sum256(fmt.Append(nil, id))) }
+
 // send returns the status 0 if there is no response. It records each job that a shop has accepted.
 func (p *paymentsRun) send(method string, server, id int) (status int, _ http.Header, body string) {
 	url := fmt.Sprint(p.servers[routeOf(id).server][server].URL(), "/pay/", id%len(routes), "?payment=", id)
 	request, _ := http.NewRequest(method, url, nil)
 	request.Header.Set("Authorization", fmt.Sprint("Bearer customer-", id%1000))
-	request.Header.Set("Idempotency-Key", fmt.Sprintf("%.16x", sha256.Sum256(fmt.Append(nil, id))))
+	request.Header.Set("Idempotency-Key", idempotencyKey(id))
 	request.Header.Set("X-Expires", expiry())
 	response, err := p.http.Do(request)
 	if err != nil {

@@ -5,9 +5,12 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -21,7 +24,8 @@ import (
 const (
 	askPerson   = "needs a person"
 	unknownMail = "the mail needs a person"
-	finished    = "finished" // the job is done, but its result is no longer kept
+	finished    = "finished"      // the job is done, but its result is no longer kept
+	leftShop    = "left the shop" // the only request has failed, and the customer never retries
 )
 
 // payment is everything that is known about one payment.
@@ -36,9 +40,12 @@ type payment struct {
 	jobLoss      string        // the evidence that it is lost, if any
 	ledger       []string      // its rows, as receipts
 	order        string        // the receipt in its order, if its route writes one
+	isReported   bool          // Tenure lists it as an unknown outcome
 
 	mailHasEnded, mailAwaitsDecision bool // the state of its job in the queue "mails"
 }
+
+func (it *payment) mayClickAgain() bool { return it.outcomes[0] != "" && it.outcomes[0] != leftShop }
 
 func (r route) namespace() string {
 	if r.entry == viaCheckout {
@@ -201,6 +208,62 @@ func (p *paymentsRun) readDatabase() error {
 	return rows.Err()
 }
 
+// awaitReports waits until Tenure lists every charge without an order. A run that is shorter than the
+// delay of those reports only requires that their records are kept for it.
+func (p *paymentsRun) awaitReports() error {
+	states, limit := []string{"needs-reconcile", "abandoned"}, patience
+	if p.took > reportDelay {
+		states, limit = states[:1], reportDelay+patience
+	}
+
+	return launch.Until(limit, func() error {
+		listed := map[string]bool{}
+		for _, state := range states {
+			if err := p.listKeptKeys(state, listed); err != nil {
+				return err
+			}
+		}
+
+		for id := range p.payments {
+			p.payments[id].isReported = listed[idempotencyKey(id)]
+		}
+		if missing := p.count(p.isUnreported); missing > 0 {
+			time.Sleep(time.Second)
+			return fmt.Errorf("%d are not listed as %v", missing, states)
+		}
+		return nil
+	})
+}
+
+// listKeptKeys adds the keys of the records in a state, except those that will expire.
+func (p *paymentsRun) listKeptKeys(state string, keys map[string]bool) error {
+	query := url.Values{"all_scopes": {"true"}, "state": {state}, "limit": {"1000"}}
+	for {
+		var page struct {
+			Next    string
+			Records []struct {
+				Key       string
+				Remaining int64 `json:"remaining_ms,string"`
+			}
+		}
+		status, body, err := p.cluster.members[0].Get("/v1/idempotency?"+query.Encode(), launch.Timeout)
+		if err != nil || status != http.StatusOK {
+			return errors.Join(err, fmt.Errorf("cannot list the records: %s", body))
+		}
+		if err := json.Unmarshal([]byte(body), &page); err != nil {
+			return err
+		}
+
+		for _, record := range page.Records {
+			keys[record.Key] = record.Remaining == 0
+		}
+		if page.Next == "" {
+			return nil
+		}
+		query.Set("after", page.Next)
+	}
+}
+
 // A filter selects payments.
 type filter func(id int, it *payment) bool
 
@@ -225,6 +288,18 @@ func mailedTwice(_ int, it *payment) bool  { return len(it.mails) > 1 }
 func jobIsLost(_ int, it *payment) bool    { return it.jobLoss != "" }
 func needsPerson(_ int, it *payment) bool  { return slices.Contains(it.outcomes, askPerson) }
 
+func hasLeft(_ int, it *payment) bool { return slices.Contains(it.outcomes, leftShop) }
+
+// lacksOrder selects the charges that the shop has not booked, and whose customers have left.
+func lacksOrder(id int, it *payment) bool {
+	return hasLeft(id, it) && charged(id, it) && len(it.ledger) == 0
+}
+
+// isUnreported excuses the lost period, from which the restore may have lost the whole record.
+func (p *paymentsRun) isUnreported(id int, it *payment) bool {
+	return lacksOrder(id, it) && !it.isReported && !p.inLostPeriod(id, it)
+}
+
 func mailIsUnknown(_ int, it *payment) bool {
 	return it.mailAwaitsDecision || slices.Contains(it.outcomes, unknownMail)
 }
@@ -238,7 +313,7 @@ func lost(id int, it *payment) bool {
 	switch route := routeOf(id); {
 	case slices.Contains(it.outcomes, ""):
 		return true
-	case it.outcomes[0] == askPerson || isDeclined(id):
+	case it.outcomes[0] == askPerson || hasLeft(id, it) || isDeclined(id):
 		return false
 	default:
 		return !charged(id, it) || route.entry != viaCheckout && len(it.ledger) == 0 || route.writesOrder() && it.order == ""
@@ -248,7 +323,7 @@ func lost(id int, it *payment) bool {
 // misbooked means that a response, a row or a mail contradicts the provider, or that the ledger has
 // two rows.
 func misbooked(id int, it *payment) bool {
-	right := []string{"", askPerson, receipt(id, 1)}
+	right := []string{"", askPerson, leftShop, receipt(id, 1)}
 	if isDeclined(id) {
 		right = []string{"", askPerson, finished, "declined"}
 	} else if routeOf(id).entry == viaCheckout {
@@ -279,6 +354,8 @@ func (p *paymentsRun) defect(id int, it *payment) string {
 		return "needs a person"
 	case lost(id, it):
 		return "is lost"
+	case p.isUnreported(id, it):
+		return "has a charge without an order that is not reported"
 	// A checkout can lose its result in the restore, while the record store keeps its keys.
 	case misbooked(id, it) && !chargedTwice(id, it) && !(routeOf(id).entry == viaCheckout && p.inLostPeriod(id, it)):
 		return "is booked wrongly"
@@ -334,6 +411,9 @@ func (p *paymentsRun) selfcheck() {
 		{"a request for a person", "a person", late, func(it *payment) { it.outcomes = []string{askPerson} }},
 		{"a receipt without a charge", "is lost", job, func(it *payment) { it.charges = nil }},
 		{"a charge without a receipt", "is lost", job, func(it *payment) { it.outcomes = []string{""} }},
+		{"a charge that is not reported", "not reported", first(viaMiddleware), func(it *payment) {
+			it.outcomes, it.ledger, it.isReported = []string{leftShop}, nil, false
+		}},
 		{"a missing ledger row", "is lost", job, func(it *payment) { it.ledger = nil }},
 		{"an erased order", "is lost", job, func(it *payment) { it.order = "" }},
 		{"a second ledger row", "wrongly", job, func(it *payment) { it.ledger = slices.Repeat(it.ledger, 2) }},

@@ -84,6 +84,8 @@ func (p *paymentsRun) results() string {
 	write("**%s: %s**, at providers with idempotency keys or lookups.\n", size, result)
 	write("- The restore lost up to %.1f s of writes, with %d accepted jobs. Outside that period, %d jobs and %d payments were lost.",
 		lostTime, p.count(promised, jobIsLost, p.inLostPeriod), p.count(promised, jobIsLost, outside), p.count(promised, lost, outside))
+	write("- %s customers left after a failed request, and %s of them had a charge without an order. Outside the lost period, %d of those were not reported.",
+		commas(p.count(promised, hasLeft)), commas(p.count(promised, lacksOrder)), p.count(promised, p.isUnreported))
 	write("- Mails with an unknown outcome, which wait for a person: %s. Mails that the restore doubled: %d.",
 		commas(p.count(promised, mailIsUnknown)), p.count(promised, mailedTwice, p.inLostPeriod))
 	write("- At the provider with neither, %s of %s further payments needed a person, and the restore doubled %d.\n",
@@ -114,7 +116,7 @@ func (p *paymentsRun) latencies(from, to time.Duration, includes filter) (sorted
 		return sort.Search(len(p.payments), func(i int) bool { return p.payments[i].began >= at })
 	}
 	for id, end := position(from), position(to); id < end; id++ {
-		if it := &p.payments[id]; includes(id, it) {
+		if it := &p.payments[id]; includes(id, it) && !hasLeft(id, it) {
 			sorted = append(sorted, it.ended-it.began)
 		}
 	}
