@@ -86,7 +86,7 @@ func (g generator) withCleanups() plan {
 
 	// These jobs may die late, so their cleanups are quick. A cleanup must ask about all steps or none,
 	// and a question about a skipped step would make it unknown again, and hide the skip from promise 2.
-	cannotBeAsked := func(s handlerStep) bool { return s.Policy == "skip" || s.IsNested }
+	cannotBeAsked := func(s handlerStep) bool { return s.Policy == "skip" || s.IsNested || s.IsRenamed }
 	for i := range g.Handlers {
 		h := &g.Handlers[i]
 		if slices.ContainsFunc(h.Steps, cannotBeAsked) {
@@ -218,6 +218,12 @@ func (h *history) addCleanup(events []event, count int) {
 		return
 	}
 	h.cleanup.job = *h.job.Cleanup
+
+	// If a job has failed without beginning a step, each question makes up one with an unknown outcome.
+	if !slices.ContainsFunc(h.events, func(e event) bool { return e.kind == runEvent }) {
+		h.job.Steps = nil
+		return
+	}
 
 	for i, q := range h.Questions {
 		if len(h.cleanup.settlements(i)) > 0 {

@@ -9,8 +9,8 @@ import (
 
 // Parts of the errors that all clients have in common.
 const (
-	notOneAtATime      = "one at a time"
-	waitAfterKeyedCall = "outside of a step"
+	notOneAtATime = "one at a time"
+	outsideOfStep = "outside of a step"
 )
 
 // mayHaveFinished is a part of the server's reason for an unconfirmed job.
@@ -22,6 +22,10 @@ func (h history) checkDeath() []finding {
 	}
 	if h.hasRunRefusedStep() {
 		return []finding{{7, violated, "a step that must be refused has begun its work", noStep}}
+	}
+	isSuspension := func(past pastDelivery) bool { return past.How == "suspended" }
+	if h.RepeatsEnqueue && slices.ContainsFunc(h.job.Attempts, isSuspension) {
+		return []finding{{7, violated, "a sleep that must be refused has begun", noStep}}
 	}
 	if h.job.State != "dead" || h.hasFatalReason() {
 		return nil

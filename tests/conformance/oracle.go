@@ -1,6 +1,6 @@
 package main
 
-// The oracle checks the history of a generated handler against the nine promises in README.md. It
+// The oracle checks the history of a generated handler against the ten promises in README.md. It
 // is a function of what the provider has recorded, the faults, and the job's final state.
 //
 // Promise 2 excuses a frozen worker, and a busy machine can freeze one at any time. So a finding
@@ -74,6 +74,7 @@ type jobStatus struct {
 	Steps                     []stepStatus
 	Attempts                  []pastDelivery
 	WaitingFor                []string `json:"waiting_for"`
+	ReasonCode                string   `json:"reason_code"`
 
 	Cleanup *jobStatus
 	Ended   struct{ ID, Cause string } // only in a cleanup
@@ -117,7 +118,7 @@ func (j jobStatus) hasStep(state string) bool {
 
 // isAtRest reports whether the job has ended, or waits for a decision that the server reports.
 func (j jobStatus) isAtRest() bool {
-	awaitsDecision := j.State == "needs-decision" && j.hasStep("needs-reconcile")
+	awaitsDecision := j.State == "needs-decision" && (j.hasStep("needs-reconcile") || j.ReasonCode == stepsChanged)
 	return j.State == "done" || (j.State == "dead" || awaitsDecision) && !j.hasStep("running")
 }
 
@@ -150,7 +151,12 @@ type finding struct {
 const noStep = -1
 
 func (h history) check() []finding {
-	findings := slices.Concat(h.checkStarts(), h.checkEnd(), h.checkSuspensions())
+	// The other promises find a step by its name.
+	if h.hasRenamedStep() {
+		return h.checkRename()
+	}
+
+	findings := slices.Concat(h.checkStarts(), h.checkEnd(), h.checkSuspensions(), h.checkRename())
 	for step, s := range h.Steps {
 		if s.Wait != nil {
 			findings = append(findings, h.checkWait(step)...)

@@ -413,7 +413,7 @@ func TestAMistakeKillsItsJobWithItsOwnError(t *testing.T) {
 		return h
 	}
 	mistaken(notOneAtATime).dieOf("steps and waits run one at a time").expectDeath(t)
-	mistaken(waitAfterKeyedCall).dieOf("steps and waits run one at a time").expectDeath(t, "7")
+	mistaken(outsideOfStep).dieOf("steps and waits run one at a time").expectDeath(t, "7")
 	mistaken("").dieOf("steps and waits run one at a time").expectDeath(t, "7")
 	mistaken(notOneAtATime).end("done").expectDeath(t, "7")
 }
@@ -439,4 +439,26 @@ func TestAPrintedScenarioIsThePlanOfItsSeed(t *testing.T) {
 			t.Errorf("seed %d has changed or is invalid: %v", seed, err)
 		}
 	}
+}
+
+func TestARenamedStepRunsOnceAndOnlyThatStopsAJob(t *testing.T) {
+	stopped := func(step handlerStep) *history {
+		h := newHistory(step).run(11, 1, 0, paid).start(20, 2, paid).end("needs-decision")
+		h.job.ReasonCode = stepsChanged
+		return h
+	}
+	renamed, violation := handlerStep{IsRenamed: true}, []string{"10"}
+
+	stopped(renamed).expectOf(t, []int{10}, nil)
+	stopped(renamed).run(21, 2, 0, paid).expectOf(t, []int{10}, violation)
+	stopped(handlerStep{}).expectOf(t, []int{10}, violation)
+	newHistory(renamed).run(11, 1, 0, paid).end("snoozed").expectOf(t, []int{10}, violation)
+}
+
+func TestASleepAfterAnEnqueueMustNotBegin(t *testing.T) {
+	h := newHistory(handlerStep{Wait: &plannedWait{IsSleep: true}})
+	h.RepeatsEnqueue, h.Mistake, h.job.Reason = true, outsideOfStep, outsideOfStep
+
+	h.expectDeath(t)
+	h.endDelivery("suspended", 1000).expectDeath(t, "7")
 }

@@ -66,6 +66,9 @@ type handler struct {
 	Joins   bool   `json:"joins,omitempty"`   // by mistake, each step is a branch of a join
 	Cancels bool   `json:"cancels,omitempty"` // that join is a task group
 
+	// By mistake, each start also enqueues a job without a key, outside of steps.
+	RepeatsEnqueue bool `json:"repeats_enqueue,omitempty"`
+
 	Questions []question `json:"questions,omitempty"` // what its cleanup asks
 }
 
@@ -109,6 +112,8 @@ type handlerStep struct {
 	Undecided int `json:"undecided,omitempty"`
 	// By mistake, it is called in the work of another step.
 	IsNested bool `json:"nested,omitempty"`
+	// Only for the first step: each delivery gives it another name.
+	IsRenamed bool `json:"renamed,omitempty"`
 	// Only for the last step: it runs if a failure leaves the others, and refunds their charges.
 	Undoes bool `json:"undoes,omitempty"`
 
@@ -262,13 +267,15 @@ func (g generator) handler(index int) handler {
 		h.Steps = []handlerStep{g.wait(), g.wait()}
 	case index < 39+len(mistakes):
 		mistakes[index-39](g, &h)
-	case index < 47: // an unknown outcome, about which the provider cannot answer at once
+	case index < 46:
+		g.renameStep(&h)
+	case index < 50: // an unknown outcome, about which the provider cannot answer at once
 		lost := work{Takes: g.between(0, 500), Responses: []string{pick(g, broken, hangsUp, lostDecline)}}
 		h.Steps = []handlerStep{{work: lost, Policy: "settle", Declare: true, Catch: true, Undecided: 1 + g.IntN(2)}}
-	case index < 55: // any options with any responses, which often ends badly
+	case index < 58: // any options with any responses, which often ends badly
 		h.MaxAttempts = pick(g, 1, 2, 5, 5)
 		g.addSteps(&h, g.carelessStep)
-	case index < 72: // an order that is undone after a failure
+	case index < 75: // an order that is undone after a failure
 		g.addOrder(&h)
 	default:
 		g.addSteps(&h, g.carefulStep)
@@ -308,6 +315,7 @@ var mistakes = []func(generator, *handler){
 	func(g generator, h *handler) { g.join(h, g.carefulStep(), g.wait()) },
 	generator.nestStep,
 	generator.waitAfterKeyedCall,
+	generator.sleepAfterEnqueue,
 }
 
 func (g generator) join(h *handler, steps ...handlerStep) {
@@ -334,7 +342,13 @@ func (g generator) nestStep(h *handler) {
 func (g generator) waitAfterKeyedCall(h *handler) {
 	h.Effect.Enqueues = true
 	h.Steps = []handlerStep{{work: work{Takes: g.between(0, 1500)}, Policy: "retry"}, g.wait()}
-	h.Mistake = waitAfterKeyedCall
+	h.Mistake = outsideOfStep
+}
+
+func (g generator) sleepAfterEnqueue(h *handler) {
+	h.RepeatsEnqueue = true
+	h.Steps = []handlerStep{{Wait: &plannedWait{Timeout: g.between(1, 2500), IsSleep: true}, Catch: g.chance(50)}}
+	h.Mistake = outsideOfStep
 }
 
 // carefulStep has options that can deal with all responses that it gets.

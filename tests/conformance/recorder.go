@@ -100,6 +100,9 @@ func (p plan) entries(h handler, index int) []object {
 		fields["seen"] = providerURL(index, i, seenEvent) + "?outcome="
 		fields["catch"] = s.Catch
 		fields["cancellable"] = s.Cancellable
+		if s.IsRenamed {
+			fields["name"] = fmt.Sprint(i, " $delivery")
+		}
 		if s.IsNested {
 			fields["inside"] = "step"
 		}
@@ -119,8 +122,11 @@ func (p plan) entries(h handler, index int) []object {
 	return entries
 }
 
-// arrange puts the entries of a handler's steps into their join or their `try`.
+// arrange puts the entries of a handler's steps into their join or their `try`, or behind an enqueue.
 func (h handler) arrange(entries []object) []object {
+	if h.RepeatsEnqueue {
+		return append([]object{{"keyless": "enqueue", "name": h.Name}}, entries...)
+	}
 	if h.Joins {
 		branches := slices.Collect(slices.Chunk(entries, 1))
 		return []object{{"join": branches, "cancels": h.Cancels}}

@@ -135,7 +135,7 @@ func (h history) acceptedValues(step int) (values []string) {
 // checkSuspensions finds a failed attempt of a handler that has nothing but waits, and met no fault.
 func (h history) checkSuspensions() []finding {
 	hasWork := slices.ContainsFunc(h.Steps, func(s handlerStep) bool { return s.Wait == nil })
-	if hasWork || len(h.Steps) == 0 || len(h.Effect.Responses) > 0 {
+	if hasWork || h.Mistake != "" || len(h.Steps) == 0 || len(h.Effect.Responses) > 0 {
 		return nil
 	}
 
