@@ -48,7 +48,7 @@ def test_a_renamed_step_pauses_its_job_until_someone_decides(
         charged.result(wait=SOON)
 
     assert ran == ["pay"]
-    assert logged(caplog, f"`tenure job continue {charged}`") == ["ERROR"]
+    assert logged(caplog, "has not replayed `charge`") == ["ERROR"]
 
 
 def test_an_inserted_step_pauses_no_job(name: str, charged: tenure.JobHandle) -> None:

@@ -303,3 +303,13 @@ def test_an_instance_is_picked_by_weight() -> None:
 )
 def test_host_and_port_fit_into_a_url(address: str, port: int, expected: str) -> None:
     assert replace(INSTANCE, address=address, port=port).authority == expected
+
+
+@pytest.mark.parametrize("address", ["10.0.0.3:80", "http://10.0.0.3"])
+def test_an_address_with_a_port_or_a_scheme_is_refused_at_once(
+    client: tenure.Client, name: str, address: str
+) -> None:
+    with pytest.raises(tenure.RefusedError, match="address") as refusal:
+        client.registry().register(name, address, 80)
+
+    assert refusal.value.code == "INVALID"
