@@ -277,7 +277,8 @@ func TestAnUnusableLastKnownFileIsIgnoredWithAWarning(t *testing.T) {
 func TestAByteOrderMarkIsDropped(t *testing.T) {
 	t.Parallel()
 	client, key := connect(t), unique()
-	publish(t, client, key, "\uFEFF{\"Rate\": 1}\r\n")
+	marked := Fields{"key": key, "content": "\uFEFF{\"Rate\": 1}\r\n", "media_type": "text/plain"}
+	check(t, client.Change(t.Context(), "configs:publish", marked, nil))
 
 	awaitLimits(t, followLimits(t, client, key), 1, nil)
 }

@@ -142,7 +142,7 @@ func TestAnArgumentThatWouldBeIgnoredOrMisreadIsRefused(t *testing.T) {
 		errorOf(client.Enqueue(ctx, name, nil, OnDuplicateError())),
 		errorOf(client.Enqueue(ctx, name, []byte("5"), MergeKey("lamp"))),
 		errorOf(client.Transaction().Then(OpEnqueue(name, []byte("5"), MergeKey("lamp"))).Commit(ctx)),
-		errorOf(client.Registry().Register(ctx, "shop", "", 80)),
+		errorOf(client.Registry().Register(ctx, "shop", "http://10.0.0.1:80", 80)),
 		errorOf(client.Enqueue(ctx, name, nil, ExpireAfter(60))),
 		errorOf(client.Enqueue(ctx, name, nil, KeyRetention(time.Hour))),
 		errorOf(client.Transaction().Then(OpEnqueue(name, nil, OnDuplicateError())).Commit(ctx)),

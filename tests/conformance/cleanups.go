@@ -219,7 +219,7 @@ func (h *history) addCleanup(events []event, count int) {
 	}
 	h.cleanup.job = *h.job.Cleanup
 
-	// If a job has failed without beginning a step, each question makes up one with an unknown outcome.
+	// If a job has failed without beginning a step, each question creates an unknown one.
 	if !slices.ContainsFunc(h.events, func(e event) bool { return e.kind == runEvent }) {
 		h.job.Steps = nil
 		return

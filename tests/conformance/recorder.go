@@ -122,7 +122,7 @@ func (p plan) entries(h handler, index int) []object {
 	return entries
 }
 
-// arrange puts the entries of a handler's steps into their join or their `try`, or behind an enqueue.
+// arrange puts a handler's entries into their join or their `try`, or behind an enqueue.
 func (h handler) arrange(entries []object) []object {
 	if h.RepeatsEnqueue {
 		return append([]object{{"keyless": "enqueue", "name": h.Name}}, entries...)

@@ -14,7 +14,7 @@ func (g generator) renameStep(h *handler) {
 
 func (h handler) hasRenamedStep() bool { return len(h.Steps) > 0 && h.Steps[0].IsRenamed }
 
-// checkRename allows a job to be done, because a fault may delay a delivery until its sleep is over.
+// checkRename lets a job be done, because a fault may hold a delivery until its sleep is over.
 func (h history) checkRename() []finding {
 	isStopped := h.job.ReasonCode == stepsChanged
 

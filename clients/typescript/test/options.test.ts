@@ -152,7 +152,7 @@ test("a merge needs to know which payload wins, unless there is none or it is a 
 });
 
 test("register throws at once if the server refuses its address", async () => {
-  const registering = direct.registry().register("shop", "", 80);
+  const registering = direct.registry().register("shop", "http://10.0.0.1:80", 80);
 
   await assert.rejects(soon("the refusal", registering), { name: "RefusedError", code: "INVALID" });
 });

@@ -239,7 +239,11 @@ describe("a bad version", { concurrency: true }, () => {
   });
 
   test("a byte order mark is dropped", async () => {
-    await client.change("configs:publish", { key: "marked", content: '\uFEFF{"rate": 1}\r\n' });
+    await client.change("configs:publish", {
+      key: "marked",
+      media_type: "text/plain",
+      content: '\uFEFF{"rate": 1}\r\n',
+    });
 
     using plain = await client.settings("marked");
     using parsed = await client.settings("marked", { parse: JSON.parse });

@@ -254,7 +254,7 @@ describe("a handle", { concurrency: true }, () => {
 
     assert.equal(state, "needs-decision");
     await assert.rejects(handle.result(), /has not replayed `charge`/);
-    assert.match(logOf(queue).join(), /has not replayed `charge`.*tenure job continue/);
+    assert.match(logOf(queue).join(), /has not replayed `charge`.*tenure queue continue/);
   });
 
   test("refuses values that would not arrive as they are", async () => {
