@@ -184,7 +184,7 @@ func decodeDone[T any](scope *workScope, stored *replay) (StepOutcome[T], error)
 	withoutValue := StepOutcome[T]{scope: scope, isDone: true, valueErr: &RefusedError{
 		Code: ErrResultNotRetained,
 		Detail: fmt.Sprintf("the step `%s` is done, but its value was not stored: "+
-			"check HasValue first, and continue with `tenure job retry %s`", step, job.ID),
+			"check HasValue first, and continue with `%s`", step, job.retryCommand()),
 	}}
 	if stored.Result.NotRetained != nil {
 		return withoutValue, nil

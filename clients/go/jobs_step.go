@@ -145,19 +145,24 @@ func (j *Job) withHandlerWork(ctx context.Context) context.Context {
 	return caller.attachTo(ctx)
 }
 
+func (j *Job) retryCommand() string {
+	return j.client.operatorCommand("job retry", []string{j.ID})
+}
+
 func missingValueError(job *Job, step string) error {
+	reconcile := job.client.operatorCommand("job reconcile", []string{job.ID}, shellFlag("--step", step))
 	return &RefusedError{Code: ErrResultNotRetained, Detail: fmt.Sprintf(
 		"the step `%s` is done, but its value was not stored: "+
 			"make the step return plain data, supply the value with "+
-			"`tenure job reconcile %s --step %s complete --body VALUE`, and continue with `tenure job retry %s`",
-		step, job.ID, shellWord(step), job.ID)}
+			"`%s complete --body VALUE`, and continue with `%s`",
+		step, reconcile, job.retryCommand())}
 }
 
 // handleBeginError acts on the error, if any, of a step whose work has not run in this attempt. It
 // stops a lost or cancelled job, and returns the error for the handler.
 func (j *Job) handleBeginError(step string, err error) error {
 	if _, isUndecodable := err.(undecodableError); isUndecodable {
-		return mistake(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, j.ID))
+		return mistake(fmt.Errorf("%w: change the step's type, and continue with `%s`", err, j.retryCommand()))
 	}
 
 	if isAny(err, ErrInvalid, ErrTooLarge) { // every retry would be refused too
@@ -197,8 +202,8 @@ func rejectIfFailed(err error, job *Job) error {
 	case job.attempt.hasStepsAfterFailure(failed.Step):
 		hint = "; later steps have acted on this failure, so enqueue a new job instead of retrying this one"
 	case failed.Step != "" && strings.HasSuffix(failed.Key, "@"+job.EffectKey): // not an ended job's
-		hint = fmt.Sprintf("; to run the step again under a new effect key, "+
-			"use `tenure once delete %s`, and then `tenure job retry %s`", shellWord(failed.Key), job.ID)
+		hint = fmt.Sprintf("; to run the step again under a new effect key, use `%s`, and then `%s`",
+			job.client.operatorCommand("once delete", []string{failed.Key}), job.retryCommand())
 	}
 
 	rejected := rejection(err)

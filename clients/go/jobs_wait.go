@@ -45,7 +45,7 @@ func WaitFor[T any](ctx context.Context, job *Job, name string, timeout time.Dur
 	err = job.wait(ctx, name, details, func(text string) error {
 		if err := decodeJSONOrText(text, &value); err != nil {
 			return mistake(fmt.Errorf("tenure: the value of the wait `%s` does not have the type %v: %w: "+
-				"change its type, and continue with `tenure job retry %s`", name, reflect.TypeFor[T](), err, job.ID))
+				"change its type, and continue with `%s`", name, reflect.TypeFor[T](), err, job.retryCommand()))
 		}
 		ok = true
 		return nil

@@ -422,8 +422,9 @@ func (w *Worker) reportUnreadValue(job *Job, settled []settledReceipt) {
 	}
 
 	err := invalid("%s is dead: its handler has returned without reading a value that it had "+
-		"waited for. Correct the handler and run `tenure queue redrive %s`, or see `tenure job get %s`",
-		jobName(job.ID, job.Key), shellWord(job.Queue), job.ID)
+		"waited for. Correct the handler and run `%s`, or see `%s`", jobName(job.ID, job.Key),
+		job.client.operatorCommand("queue redrive", []string{job.Queue}),
+		job.client.operatorCommand("job get", []string{job.ID}))
 	w.report(err, job)
 }
 

@@ -403,7 +403,7 @@ func (r *Registration) noteDrain(health string) {
 		r.client.log.Warn(fmt.Sprintf("tenure: %s gets callers again", r.name()))
 		return
 	}
-	command := r.client.operatorCommand("service", "drain", r.service, r.instance, "--undo")
+	command := r.client.operatorCommand("service drain", []string{r.service, r.instance}, "--undo")
 	r.client.log.Warn(fmt.Sprintf("tenure: %s is drained, so it gets no callers. Undo that with `%s`", r.name(), command))
 }
 

@@ -267,7 +267,7 @@ func (s *settingsSource[T]) refusedError(isCandidate bool) error {
 		verb = "delete"
 	}
 	number := strconv.FormatUint(s.refused.number, 10)
-	command := s.client.operatorCommand("config", verb, s.key, "--if-version", number)
+	command := s.client.operatorCommand("config "+verb, []string{s.key}, "--if-version", number)
 
 	meanwhile := "The program has no last known version to start with"
 	if s.canContinue() {

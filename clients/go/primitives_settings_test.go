@@ -124,6 +124,17 @@ func TestARefusedVersionIsLoggedOnceAndItsWithdrawalIsNoChange(t *testing.T) {
 	}
 }
 
+func TestANameThatLooksLikeAFlagComesLastInACommand(t *testing.T) {
+	t.Parallel()
+	client := &Client{namespace: "shop"}
+
+	command := client.operatorCommand("job reconcile", []string{"-a b"}, shellFlag("--step", "-s"))
+
+	if command != "tenure job reconcile --step=-s --namespace shop -- '-a b'" {
+		t.Fatal(command)
+	}
+}
+
 func TestTheStartDependsOnTheServerAndTheFile(t *testing.T) {
 	t.Parallel()
 	has := func(content string) func(*testing.T, string) *Client {

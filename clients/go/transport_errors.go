@@ -189,17 +189,32 @@ func jobName(id, key string) string {
 	return fmt.Sprintf("job %s (key `%s`)", id, key)
 }
 
-// operatorCommand returns a command line for a message, in the client's namespace.
-func (c *Client) operatorCommand(words ...string) string {
+// operatorCommand returns a command line for a message, in the client's namespace. The flags are as
+// a shell reads them.
+func (c *Client) operatorCommand(verbs string, names []string, flags ...string) string {
 	if c.namespace != "" {
-		words = append(words, "--namespace", c.namespace)
+		flags = append(flags, shellFlag("--namespace", c.namespace))
 	}
 
-	command := "tenure"
-	for _, word := range words {
-		command += " " + shellWord(word)
+	var operands []string
+	for _, name := range names {
+		operands = append(operands, shellWord(name))
 	}
-	return command
+
+	words := slices.Concat(operands, flags)
+	if slices.ContainsFunc(names, looksLikeFlag) {
+		words = slices.Concat(flags, []string{"--"}, operands)
+	}
+	return "tenure " + verbs + " " + strings.Join(words, " ")
+}
+
+func looksLikeFlag(word string) bool { return strings.HasPrefix(word, "-") }
+
+func shellFlag(name, value string) string {
+	if looksLikeFlag(value) {
+		return name + "=" + shellWord(value)
+	}
+	return name + " " + shellWord(value)
 }
 
 var plainShellWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)

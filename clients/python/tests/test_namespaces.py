@@ -55,3 +55,15 @@ def test_an_async_read_in_an_unknown_namespace_raises(server: Server, read: str)
 
     with pytest.raises(tenure.NotFoundError, match="unknown namespace `shpo`"):
         asyncio.run(main())
+
+
+def test_the_hint_of_a_stored_failure_stays_in_the_namespace(server: Server, name: str) -> None:
+    record = {"scope": "-s", "key": "-k"}
+    with tenure.Client(server.address, namespace=name) as client:
+        client.change("namespaces:create", {"name": name})
+        attempt = client.change("idempotency:begin", record)["granted"]["attempt"]
+        client.change("idempotency:fail", {**record, "attempt": attempt, "final": {"status": 3}})
+
+        command = f"`tenure once delete --scope=-s --namespace {name} -- -k`"
+        with pytest.raises(tenure.FailedError, match=command):
+            client.once("-k", print, scope="-s")

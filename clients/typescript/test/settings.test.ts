@@ -197,6 +197,12 @@ describe("a bad version", { concurrency: true }, () => {
     const starting = team.settings("my key", { parse });
 
     await assert.rejects(starting, /`tenure config delete 'my key' --if-version 1 --namespace team`/);
+
+    await team.change("configs:publish", { key: "-x", content: "fast" });
+    await assert.rejects(
+      team.settings("-x", { parse }),
+      /`tenure config delete --if-version 1 --namespace team -- -x`/,
+    );
   });
 
   test("an aborted candidate ends the staleness, and is not a change", async () => {

@@ -150,7 +150,13 @@ export class EndedJob {
         return { isDone: true, hasValue, value, failure: undefined };
       }
       case "failed": {
-        const { type, message, code } = failedError({ key: "" }, call.name, response.result.status, response.result);
+        const { type, message, code } = failedError(
+          this.#calls,
+          { key: "" },
+          call.name,
+          response.result.status,
+          response.result,
+        );
         return { ...notDone, failure: { type, message, code } };
       }
       case "no-effect":

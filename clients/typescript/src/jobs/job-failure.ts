@@ -9,7 +9,7 @@ import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
 import { hasEscaped } from "../once/outcome.js";
 import { isUndecided } from "../once/settle.js";
 import type { Body } from "../transport/calls.js";
-import { shellWord } from "../transport/commands.js";
+import { tenureCommand } from "../transport/commands.js";
 import { brand, shared } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import {
@@ -114,8 +114,9 @@ function rerunHint(job: Job, error: unknown): string | undefined {
     return "; later steps have acted on this failure, so enqueue a new job instead of retrying this one";
   }
 
-  const commands = `\`tenure once delete ${shellWord(failed.key)}\`, and then \`tenure job retry ${job.id}\``;
-  return `; to run the step again under a new effect key, use ${commands}`;
+  const forget = tenureCommand(job, "once delete", [failed.key]);
+  const retry = tenureCommand(job, "job retry", [job.id]);
+  return `; to run the step again under a new effect key, use \`${forget}\`, and then \`${retry}\``;
 }
 
 /** The reason of a failure. Anything can be thrown, but servers accept only short, valid text. */

@@ -108,6 +108,8 @@ export class Job {
    * limit.
    */
   readonly keepUntil: () => number;
+  /** @internal */
+  readonly namespace: string | undefined;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
 
@@ -131,6 +133,7 @@ export class Job {
     this.cleanupQueue = job.cleanup_queue || undefined;
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
 
+    this.namespace = calls.namespace;
     this.#calls = calls;
     this.#visibilityMs = Number(job.visibility_ms);
 

@@ -24,7 +24,7 @@ import { isInstance } from "../transport/thrown.js";
 import { nextTurn } from "../transport/timers.js";
 import { type AttemptState, type HandlerCall, Handover, labelOf } from "./attempt.js";
 import type { Job } from "./job.js";
-import { shellWord } from "../transport/commands.js";
+import { tenureCommand } from "../transport/commands.js";
 import { placeholder } from "./placeholder.js";
 import { WorkScope } from "./work-scope.js";
 
@@ -320,8 +320,8 @@ export class Steps {
     const { name } = call;
     const detail =
       `the step \`${name}\` is done, but its value was not stored: make the step return plain data, supply the value with ` +
-      `\`tenure job reconcile ${ownerId} --step ${shellWord(name)} complete --body VALUE\`, ` +
-      `and continue with \`tenure job retry ${this.#job.id}\``;
+      `\`${tenureCommand(this.#calls, "job reconcile", [ownerId], { step: name })} complete --body VALUE\`, ` +
+      `and continue with \`${tenureCommand(this.#calls, "job retry", [this.#job.id])}\``;
     const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
 
     return placeholder(name, () => {

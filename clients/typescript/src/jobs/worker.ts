@@ -12,7 +12,7 @@ import type { ResultFields } from "../leases/renewal-thread.js";
 import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
-import { shellWord } from "../transport/commands.js";
+import { tenureCommand } from "../transport/commands.js";
 import { outsideScope, outsideWork, withContext } from "../transport/context.js";
 import { type Duration, millis, millisOr } from "../transport/duration.js";
 import {
@@ -414,8 +414,8 @@ class Worker implements JobRunner {
   #publishUnreadValue(job: Job): void {
     const error = new InvalidError(
       `${job.label} is dead: its handler has returned without reading a value that it had waited for. ` +
-        `Correct the handler and run \`tenure queue redrive ${shellWord(job.queue)}\`, ` +
-        `or see \`tenure job get ${job.id}\``,
+        `Correct the handler and run \`${tenureCommand(this.#calls, "queue redrive", [job.queue])}\`, ` +
+        `or see \`${tenureCommand(this.#calls, "job get", [job.id])}\``,
     );
     log(error.message);
     void this.#callOnError(error, job);

@@ -9,7 +9,8 @@
 
 import { types } from "node:util";
 
-import { shellWord } from "../transport/commands.js";
+import type { Calls } from "../transport/calls.js";
+import { tenureCommand } from "../transport/commands.js";
 import { shared } from "../transport/copies.js";
 import { FailedError, InvalidError, Reject, TenureError } from "../transport/errors.js";
 import { errorType, isError, messageOf, orElse, withCauses } from "../transport/thrown.js";
@@ -114,6 +115,7 @@ export function encodeFailure(
 
 /** The error for a stored failure. If that was not retained, only its status is known. */
 export function failedError(
+  calls: Calls,
   { scope, key }: RecordName,
   step: string | undefined,
   status: number,
@@ -125,8 +127,8 @@ export function failedError(
 
   // The output of a command is not an error message.
   const hasMessage = step !== undefined || type !== undefined;
-  const scopeFlag = scope ? ` --scope ${shellWord(scope)}` : "";
-  const hint = `To run it again, remove its record with \`tenure once delete ${shellWord(key)}${scopeFlag}\``;
+  const forget = tenureCommand(calls, "once delete", [key], { scope });
+  const hint = `To run it again, remove its record with \`${forget}\``;
   const message = hasMessage
     ? `${output ?? ""}`
     : `\`${key}\` has run before, and failed with status ${status}. ${hint}`;

@@ -220,9 +220,9 @@ async function runOrReplay<T>(
   } catch (error) {
     if (!(error instanceof NotRetainedError)) throw error;
     if (error.facts.failed !== "true") return { missing: error };
-    return { failure: failedError(name, step?.name, Number(error.facts.status)) };
+    return { failure: failedError(calls, name, step?.name, Number(error.facts.status)) };
   }
-  if (!(attempt instanceof Attempt)) return replayed(target, attempt);
+  if (!(attempt instanceof Attempt)) return replayed(calls, target, attempt);
   attempt.isStep = step !== undefined;
 
   // The begin may have taken long. If the work must no longer start, free the key.
@@ -245,7 +245,7 @@ async function runOrReplay<T>(
     const error = currentScope()?.endedBy ?? thrown;
     const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
     if (verdict === "failed") {
-      const stored = await storeFailure(target, attempt, error);
+      const stored = await storeFailure(calls, target, attempt, error);
       const doubt = doubtInRepeat(error, isDeclared);
       if (doubt) step?.warnOfRepeat(stored.failure.type || "error", doubt);
       return stored;
@@ -287,8 +287,12 @@ function beginSettings({ step }: Target, options: WorkOptions): Body {
   };
 }
 
-function replayed<T>({ step, ...name }: Target, { result, failed, unconfirmed }: Replay): StoredOutcome<T> {
-  if (failed) return { failure: failedError(name, step?.name, result.status, result) };
+function replayed<T>(
+  calls: Calls,
+  { step, ...name }: Target,
+  { result, failed, unconfirmed }: Replay,
+): StoredOutcome<T> {
+  if (failed) return { failure: failedError(calls, name, step?.name, result.status, result) };
 
   const isStored = headerOf(result, "tenure-value") !== "none";
   return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T), isStored };
@@ -332,13 +336,14 @@ function judge(
 }
 
 async function storeFailure(
+  calls: Calls,
   { step, ...name }: Target,
   attempt: Attempt,
   error: unknown,
 ): Promise<{ failure: FailedError }> {
   const final = encodeFailure(error);
   const { not_retained } = await attempt.fail({ final }, () => true);
-  return { failure: failedError(name, step?.name, final.status, not_retained ? undefined : final) };
+  return { failure: failedError(calls, name, step?.name, final.status, not_retained ? undefined : final) };
 }
 
 /** The work is done, so this records its completion even if the result cannot be stored. */

@@ -229,7 +229,9 @@ export class Registration implements AsyncDisposable {
     if (isDrained === this.#isDrained) return;
     this.#isDrained = isDrained;
 
-    const command = tenureCommand(this.#calls, "service", "drain", this.#body.service, this.#body.instance, "--undo");
+    const command = tenureCommand(this.#calls, "service drain", [this.#body.service, this.#body.instance], {
+      undo: true,
+    });
     if (isDrained) warn(`${this.#label} is drained, so it gets no callers. Undo that with \`${command}\``);
     else log(`${this.#label} gets callers again`);
   }

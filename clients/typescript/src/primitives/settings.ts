@@ -204,14 +204,8 @@ class SettingSource<T> implements Source<T> {
 
   /** Throws if the program has no value to keep. */
   #noteRefused(version: PublishedVersion, reason: unknown): void {
-    const command = tenureCommand(
-      this.#calls,
-      "config",
-      withdrawal(version),
-      this.name,
-      "--if-version",
-      version.version,
-    );
+    const condition = { "if-version": version.version };
+    const command = tenureCommand(this.#calls, `config ${withdrawal(version)}`, [this.name], condition);
     const refusal = `version ${version.version} of ${this.label} is refused: ${messageOf(reason)}`;
     const error = new InvalidError(`${refusal}. Withdraw it with \`${command}\``);
     if (this.#current === undefined) throw error;

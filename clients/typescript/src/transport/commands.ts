@@ -2,13 +2,27 @@
 
 import type { Calls } from "./calls.js";
 
-/** A command of `tenure` that acts in the namespace of this client. */
-export function tenureCommand({ namespace }: Calls, ...words: string[]): string {
-  const flags = namespace ? ["--namespace", namespace] : [];
-  return ["tenure", ...words, ...flags].map(shellWord).join(" ");
+/**
+ * A command of `tenure` that acts in the namespace of this client. A flag that is `true` has no
+ * value, and an empty one is left out.
+ */
+export function tenureCommand(
+  { namespace }: Pick<Calls, "namespace">,
+  verbs: string,
+  names: string[],
+  flags: Record<string, string | true | undefined> = {},
+): string {
+  const options = Object.entries({ ...flags, namespace }).flatMap(([name, value]: [string, unknown]) => {
+    if (typeof value !== "string") return value ? [`--${name}`] : [];
+    if (value.startsWith("-")) return [`--${name}=${value}`];
+    return value ? [`--${name}`, value] : [];
+  });
+
+  const looksLikeFlag = names.some((name) => name.startsWith("-"));
+  const words = looksLikeFlag ? [...options, "--", ...names] : [...names, ...options];
+  return `tenure ${verbs} ${words.map(shellWord).join(" ")}`;
 }
 
-/** Quotes an argument of a command, if a shell needs that. */
-export function shellWord(text: string): string {
+function shellWord(text: string): string {
   return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

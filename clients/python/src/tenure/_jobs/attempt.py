@@ -22,7 +22,6 @@ import asyncio
 import contextlib
 import enum
 import math
-import shlex
 import threading
 from typing import TYPE_CHECKING, Any, Callable, List, NoReturn, Optional, Sequence, Set
 
@@ -41,6 +40,7 @@ from .._transport.errors import (
     RefusedError,
     Reject,
     RetryableError,
+    command_line,
     describe,
     message_of,
 )
@@ -716,7 +716,7 @@ class JobAttempt(LeaseOwner):
                 return failures[0]
         return None
 
-    def hint(self, error: Exception, cleanup_queue: Optional[str]) -> str:
+    def hint(self, error: Exception, cleanup_queue: Optional[str], namespace: str) -> str:
         """Advice for a job that has died of a step's stored failure. A plain retry would only meet
         that failure again."""
         gets_cleanup = cleanup_queue and self.may_start_cleanup(error)
@@ -738,8 +738,8 @@ class JobAttempt(LeaseOwner):
             )
         return (
             f"{cause}; to run the step again under a new effect key, use "
-            f"`tenure once delete {shlex.quote(failure.key)}`, "
-            f"and then `tenure job retry {self._job_id}`"
+            f"`{command_line(namespace, 'once delete', failure.key)}`, "
+            f"and then `{command_line(namespace, 'job retry', self._job_id)}`"
         )
 
     def note_reported(self) -> None:

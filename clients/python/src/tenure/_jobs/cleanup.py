@@ -13,7 +13,14 @@ from .._once.results import decode, lacks_value
 from .._once.settle import SettleResult, UnknownAttempt, check_settle, unknown_attempt_of
 from .._once.work import Once
 from .._transport.core import Core, Json
-from .._transport.errors import FailedError, InvalidError, RefusedError, describe_job, refused
+from .._transport.errors import (
+    FailedError,
+    InvalidError,
+    RefusedError,
+    command_line,
+    describe_job,
+    refused,
+)
 from .._transport.flows import Flow
 from .steps import GuardedCoroutine, Placeholder, StepWork, ends_attempt_if_misused
 
@@ -178,9 +185,11 @@ class OutcomeRead(StepWork):
         return decode(stored)
 
     def _miss_value(self) -> NoReturn:
+        cleanup = self._ended._cleanup
+        retry = command_line(cleanup._core.namespace, "job retry", cleanup.id)
         detail = (
             f"{self.label} is done, but its value was not stored: make the handler check "
-            f"`has_value`, and continue with `tenure job retry {self._ended._cleanup.id}`"
+            f"`has_value`, and continue with `{retry}`"
         )
         error = refused({"code": "RESULT_NOT_RETAINED", "detail": detail})
         self.steps.attempt.refuse_missing_value(error)

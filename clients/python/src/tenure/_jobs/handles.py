@@ -23,6 +23,7 @@ from .._transport.errors import (
     NotFoundError,
     NotRetainedError,
     TenureError,
+    command_line,
     describe_job,
     is_temporary,
     refused,
@@ -174,14 +175,14 @@ def result(handle: JobHandleBase, wait: Duration = 0) -> Flow[Any]:
             continue
 
         if job["state"] in _FINISHED or now() >= deadline:
-            return _result_of(job)
+            return _result_of(job, handle._core.namespace)
         if must_poll:
             # All callers wake at the same moment, so that their reads share batches.
             until_poll = RESULT_POLL_PAUSE - now() % RESULT_POLL_PAUSE
             yield Pause(min(until_poll, max(deadline - now(), 0)))
 
     job = yield from _read(handle)
-    return _result_of(job)
+    return _result_of(job, handle._core.namespace)
 
 
 def cancel(handle: JobHandleBase, reason: str = "") -> Flow[str]:
@@ -348,7 +349,7 @@ def _explain_absence(handle: JobHandleBase, call: Flow[Json]) -> Flow[Json]:
         raise
 
 
-def _result_of(job: Json) -> Any:
+def _result_of(job: Json, namespace: str) -> Any:
     id = job["id"]
     key = job.get("key")
     state = job["state"]
@@ -359,7 +360,7 @@ def _result_of(job: Json) -> Any:
     facts = {"job": id, "state": state}
     if state != "done":
         facts["waiting_for"] = ",".join(job["waiting_for"])
-        detail = f"{describe_job(id, key)} has not finished: {_describe_state(job)}"
+        detail = f"{describe_job(id, key)} has not finished: {_describe_state(job, namespace)}"
         raise refused({"code": "IN_FLIGHT", "detail": detail, "facts": facts, "retryable": True})
     if job["reason"]:
         detail = f"{describe_job(id, key)} is done, but {job['reason']}"
@@ -372,10 +373,11 @@ def _result_of(job: Json) -> Any:
         return body
 
 
-def _describe_state(job: Json) -> str:
+def _describe_state(job: Json, namespace: str) -> str:
     names = ", ".join(f"`{name}`" for name in job["waiting_for"])
     if job.get("reason_code") == "steps-changed":
-        return f"its handler no longer replays {names}: see `tenure job get {job['id']}`"
+        get = command_line(namespace, "job get", job["id"])
+        return f"its handler no longer replays {names}: see `{get}`"
 
     error = _last_error(job)
     descriptions = {

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import traceback
 from typing import Optional, Tuple
 
@@ -24,6 +23,7 @@ from .._transport.errors import (
     Reject,
     RetryableError,
     Snooze,
+    command_line,
     describe,
 )
 from .attempt import EXPLICIT_ERRORS, Handover, Suspension
@@ -48,10 +48,11 @@ def unread_value_error(job: Job, response: Json) -> Optional[InvalidError]:
     if not any(one.get("value_unread") and one["id"] == job.id for one in receipts):
         return None
 
+    redrive = command_line(job._core.namespace, "queue redrive", job.queue)
+    get = command_line(job._core.namespace, "job get", job.id)
     return InvalidError(
         f"{job._label} is dead: its handler has returned without reading a value that it had "
-        f"waited for. Correct the handler and run `tenure queue redrive {shlex.quote(job.queue)}`, "
-        f"or see `tenure job get {job.id}`"
+        f"waited for. Correct the handler and run `{redrive}`, or see `{get}`"
     )
 
 
@@ -77,7 +78,10 @@ def nack_interrupted(job: Job) -> Json:
 def nack(error: Exception, job: Job) -> Json:
     """The nack for an attempt that has failed with `error`."""
     is_final = job._attempt.is_final(error)
-    hint = job._attempt.hint(error, job._cleanup_queue) if is_final else unproven_hint(error)
+    if is_final:
+        hint = job._attempt.hint(error, job._cleanup_queue, job._core.namespace)
+    else:
+        hint = unproven_hint(error)
     reason = "cancelled" if job._attempt.cancel_requested else _describe(error, hint)
     body = {**receipt(job), "reason": reason, "dead": is_final}
     if is_final and not job._attempt.may_start_cleanup(error):

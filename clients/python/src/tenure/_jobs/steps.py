@@ -20,7 +20,6 @@ import functools
 import inspect
 import logging
 import os
-import shlex
 import traceback
 import warnings
 from typing import (
@@ -56,6 +55,7 @@ from .._transport.errors import (
     RetryableError,
     UnavailableError,
     UnknownError,
+    command_line,
     refused,
 )
 from .._transport.flows import Flow
@@ -254,11 +254,13 @@ class JobSteps:
     def _miss_value(self, step: StepWork) -> NoReturn:
         """Ends the attempt of a handler that has used the placeholder of a step's value."""
         reason = f", because {step.unstorable}" if step.unstorable else ""
+        id, namespace = self._job.id, self._job._core.namespace
+        supply = command_line(namespace, "job reconcile", id, step=step.name)
         detail = (
             f"the step `{step.name}` is done, but its value was not stored{reason}: "
             "make the step return plain data; then supply the value with "
-            f"`tenure job reconcile {self._job.id} --step {shlex.quote(step.name)} "
-            f"complete --body VALUE`, and continue with `tenure job retry {self._job.id}`"
+            f"`{supply} complete --body VALUE`, "
+            f"and continue with `{command_line(namespace, 'job retry', id)}`"
         )
         error = refused({"code": "RESULT_NOT_RETAINED", "detail": detail})
         self.attempt.refuse_missing_value(error)

@@ -644,6 +644,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
                 outcome = _replay(work, begun)
 
         if isinstance(outcome, FailedError):
+            outcome._namespace = core.namespace
             span.end(outcome)
         return outcome
 

@@ -172,9 +172,10 @@ class RegistrationBase(HasCore):
 
         self._is_drained = is_drained
         if is_drained:
-            words = ("service", "drain", self.service, self.instance, "--undo")
+            names = (self.service, self.instance)
+            undo = command_line(self._core.namespace, "service drain", *names, undo=True)
             message = "%s is drained, so it gets no callers. Undo that with `%s`"
-            log.warning(message, self._label, command_line(self._core.namespace, *words))
+            log.warning(message, self._label, undo)
         else:
             log.warning("%s gets callers again", self._label)
 

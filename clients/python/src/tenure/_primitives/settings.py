@@ -218,7 +218,9 @@ class SettingsSubscription(Subscription[T]):
             action = "abort"
         else:
             action = "delete" if version.number == 1 else "rollback"
-        words = ("config", action, self.name, "--if-version", str(version.number))
+        withdraw = command_line(
+            self.core.namespace, f"config {action}", self.name, if_version=str(version.number)
+        )
 
         if self._is_starting and self._in_use is None:
             consequence = "The program has no last known value to start with"
@@ -227,7 +229,7 @@ class SettingsSubscription(Subscription[T]):
 
         error = InvalidError(
             f"version {version.number} of {self.label} is refused: {describe(refusal.cause, 512)}. "
-            f"Withdraw it with `{command_line(self.core.namespace, *words)}`. {consequence}"
+            f"Withdraw it with `{withdraw}`. {consequence}"
         )
         error.__cause__ = refusal.cause
         return error

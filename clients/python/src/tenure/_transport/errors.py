@@ -15,7 +15,7 @@ import contextlib
 import logging
 import shlex
 from datetime import timedelta
-from typing import Any, Mapping, Optional
+from typing import Any, List, Mapping, Optional, Union
 
 from .clock import Duration
 
@@ -125,6 +125,7 @@ class FailedError(TenureError):
         super().__init__(key, status, output)
         self.key = key
         self._scope = scope
+        self._namespace = ""
         self.step = step
         """The name of the step. Empty for `once`."""
         self.type = type
@@ -143,8 +144,7 @@ class FailedError(TenureError):
             subject = f"the step `{self.step}`" if self.step else f"`{self.key}`"
             return ": ".join(filter(None, [f"{subject} has failed", self.type, self.message]))
 
-        scope = ["--scope", self._scope] if self._scope else []
-        delete = shlex.join(["tenure", "once", "delete", self.key, *scope])
+        delete = command_line(self._namespace, "once delete", self.key, scope=self._scope)
         return (
             f"`{self.key}` has run before, and failed with status {self.status}. "
             f"To run it again, remove its record with `{delete}`"
@@ -326,10 +326,20 @@ def describe_job(id: str, key: Optional[str]) -> str:
     return f"job {id} (key `{key}`)" if key else f"job {id}"
 
 
-def command_line(namespace: str, *words: str) -> str:
-    """A command of `tenure` for logs and errors, which people paste into a shell."""
-    option = ["--namespace", namespace] if namespace else []
-    return shlex.join(["tenure", *words, *option])
+def command_line(namespace: str, verbs: str, *names: str, **flags: Union[str, bool]) -> str:
+    """A command of `tenure` for logs and errors, which people paste into a shell. A flag that is
+    `True` has no value, and an empty one is left out."""
+    options: List[str] = []
+    for name, value in {**flags, "namespace": namespace}.items():
+        flag = "--" + name.replace("_", "-")
+        if value is True:
+            options.append(flag)
+        elif value:
+            options += [f"{flag}={value}"] if value.startswith("-") else [flag, value]
+
+    looks_like_flag = any(name.startswith("-") for name in names)
+    words = [*options, "--", *names] if looks_like_flag else [*names, *options]
+    return f"tenure {verbs} {shlex.join(words)}"
 
 
 def log_error(
