@@ -61,7 +61,7 @@ jobs:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
         run: |
           rustup toolchain install
-          for name in tenure-wire tenure-poll-loop tenure-client tenure-guard; do
+          for name in tenure-wire tenure-poll-loop tenure-text tenure-client tenure-guard; do
             cargo info --registry crates-io "$name@${TAG#v}" > /dev/null 2>&1 ||
               cargo publish --locked --no-verify --package "$name"
           done

@@ -335,6 +335,13 @@ groups:
         annotations:
           summary: "{{ $value }} jobs in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} have used up their attempts."
           runbook_url: docs/operating/applications.md#failing-jobs
+      - alert: TenureJobsStopped
+        expr: max without (instance, pod) (tenure_jobs_stopped) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs in {{ $labels.job }} are stopped, because their handler's steps have changed."
+          runbook_url: docs/operating/applications.md#stopped-jobs
       - alert: TenureUnknownOutcomes
         expr: max without (instance, pod) (tenure_idempotency_undecided) > 0
         for: 15m

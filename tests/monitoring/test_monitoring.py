@@ -76,6 +76,7 @@ CAUSES = {
     "TenureQueueWithoutWorker": {RUNNING_JOBS: 0},
     "TenureJobsFailing": {"tenure_jobs_failing": 1},
     "TenureDeadJobs": {'tenure_jobs{state="dead"': 1},
+    "TenureJobsStopped": {"tenure_jobs_stopped": 1},
     "TenureUnknownOutcomes": {"tenure_idempotency_undecided": 1},
     "TenureRelayDown": {"tenure_relay_ready": 0},
     "TenureRelayBehind": {"tenure_relay_oldest_due_seconds": per_minute(60)},

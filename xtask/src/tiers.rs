@@ -81,6 +81,7 @@ const SLOW_PYTHON_TESTS: &[&str] = &[
     "test_gevent.py",
     "test_disaster.py",
     "test_pace.py",
+    "test_uwsgi.py",
 ];
 
 /// The page's tests of the first tier.

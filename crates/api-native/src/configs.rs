@@ -222,10 +222,13 @@ fn content_of(publish: &v1::ConfigPublishRequest) -> Result<&[u8], ApiError> {
 }
 
 const JSON: &str = "application/json";
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// The media type to store for published content. It depends only on the request, so that a retry
 /// is identical.
 fn media_of(key: &str, given: &str, content: &[u8]) -> String {
+    // Marked JSON must be refused as such. As text, it would keep programs from starting.
+    let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
     let begins_with =
         |mark: u8| content.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&mark);
     // A leading bracket is not enough, because an INI file starts with one too.
@@ -243,6 +246,10 @@ fn is_json_media_type(media: &str) -> bool {
 }
 
 fn check_json(content: &[u8]) -> Result<(), ApiError> {
+    if content.starts_with(BYTE_ORDER_MARK) {
+        let reason = "the content begins with a byte order mark, which JSON forbids: remove it";
+        return Err(invalid_field("content", reason));
+    }
     json::check(content).map_err(|error| {
         let reason = format!(
             "the content is not valid JSON: {error}. If it is another format, set \

@@ -62,7 +62,12 @@ pub(crate) struct Listed<'a> {
 
 /// The secret from which the key of each object is derived.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Key(Vec<u8>);
+pub struct Key {
+    secret: Vec<u8>,
+    /// The secrets with which older objects may be encrypted: that of a file with a byte order
+    /// mark included the mark.
+    older: Vec<Vec<u8>>,
+}
 
 impl Key {
     /// Takes the contents of a key file. Whitespace at its ends is ignored.
@@ -70,21 +75,38 @@ impl Key {
     /// # Errors
     /// If it has fewer than 32 bytes.
     pub fn new(file: &[u8]) -> Result<Self, Error> {
-        match file.trim_ascii() {
-            key if key.len() >= KEY_BYTES_MIN => Ok(Self(key.to_vec())),
-            _ => Err(Error::Setting(format!(
+        // A key may also be random bytes.
+        let text = tenure_text::decode(file);
+        let secret = text.as_ref().map_or(file, String::as_bytes).trim_ascii().to_vec();
+        if secret.len() < KEY_BYTES_MIN {
+            return Err(Error::Setting(format!(
                 "the key must have at least {KEY_BYTES_MIN} random characters: `openssl rand -hex \
                  32` prints one"
-            ))),
+            )));
         }
+
+        let marked = ["\u{feff}".as_bytes(), &secret].concat();
+        let mut older = vec![marked, file.trim_ascii().to_vec()];
+        older.retain(|other| *other != secret);
+        older.dedup();
+        Ok(Self { secret, older })
     }
 
-    fn derive(&self, salt: &[u8]) -> (LessSafeKey, Nonce) {
-        let secret = Salt::new(HKDF_SHA256, salt).extract(&self.0);
+    fn derive(secret: &[u8], salt: &[u8]) -> (LessSafeKey, Nonce) {
+        let secret = Salt::new(HKDF_SHA256, salt).extract(secret);
         let key = secret
             .expand(&[b"tenure backup object"], &AES_256_GCM)
             .expect("one key is not too long");
         (LessSafeKey::new(UnboundKey::from(key)), Nonce::assume_unique_for_key([0; 12]))
+    }
+
+    fn decrypt(&self, name: &str, salt: &[u8], sealed: &[u8]) -> Option<Bytes> {
+        std::iter::once(&self.secret).chain(&self.older).find_map(|secret| {
+            let (key, nonce) = Self::derive(secret, salt);
+            let mut bytes = sealed.to_vec();
+            let len = key.open_in_place(nonce, Aad::from(name), &mut bytes).ok()?.len();
+            Some(Bytes::from(bytes).slice(..len))
+        })
     }
 }
 
@@ -165,7 +187,7 @@ impl Store {
     /// A hash to name an object by. With a key, it does not reveal whether a guessed content is
     /// right.
     pub(crate) fn hash(&self, content: &[u8]) -> [u8; 32] {
-        let secret = self.key.as_ref().map_or(&[][..], |key| &key.0);
+        let secret = self.key.as_ref().map_or(&[][..], |key| &key.secret);
         let tag = hmac::sign(
             &hmac::Key::new(hmac::HMAC_SHA256, &[b"tenure backup name", secret].concat()),
             content,
@@ -428,7 +450,7 @@ impl Store {
             getrandom::fill(&mut salt)
                 .map_err(|error| Error::Unavailable(format!("no random numbers: {error}")))?;
             object.extend(salt.iter().chain(content));
-            let (key, nonce) = key.derive(&salt);
+            let (key, nonce) = Key::derive(&key.secret, &salt);
             let tag = key.seal_in_place_separate_tag(
                 nonce,
                 Aad::from(name),
@@ -467,14 +489,8 @@ impl Store {
             }
             (FORMAT, CIPHER_AES_256_GCM, Some(key)) => {
                 let (salt, sealed) = content.split_at(SALT_BYTES.min(content.len()));
-                let (key, nonce) = key.derive(salt);
-                let mut bytes = sealed.to_vec();
-                let Ok(len) =
-                    key.open_in_place(nonce, Aad::from(name), &mut bytes).map(|plain| plain.len())
-                else {
-                    return refuse("the key in --key-file is wrong, or the object was forged");
-                };
-                Ok(Bytes::from(bytes).slice(..len))
+                let wrong = || refuse("the key in --key-file is wrong, or the object was forged");
+                key.decrypt(name, salt, sealed).map_or_else(wrong, Ok)
             }
             _ => refuse("it has the format of a newer release"),
         }
@@ -528,6 +544,29 @@ mod tests {
     use object_store::throttle::{ThrottleConfig, ThrottledStore};
 
     use super::*;
+
+    #[test]
+    fn a_key_opens_its_backup_however_its_file_was_saved() {
+        let typed = "0123456789abcdef".repeat(4);
+        let marked = format!("\u{feff}{typed}\r\n");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let store = |key: Key| Store::open(".", Some(key), false).expect("the directory exists");
+        let of_file = |file: &[u8]| store(Key::new(file).expect("it is long enough"));
+        let opens = |writer: &Store, reader: &Store| {
+            let object = writer.seal("a", b"content").expect("there are random numbers");
+            reader.unseal("a", object.into()).is_ok()
+        };
+
+        // Earlier releases took the bytes of the file as they were.
+        let earlier =
+            |file: &[u8]| store(Key { secret: file.trim_ascii().to_vec(), older: Vec::new() });
+        for file in [typed.as_bytes(), marked.as_bytes(), &utf16] {
+            assert!(opens(&of_file(file), &of_file(typed.as_bytes())));
+            assert!(opens(&earlier(file), &of_file(file)));
+            assert!(opens(&earlier(marked.as_bytes()), &of_file(file)));
+            assert!(!opens(&of_file(&[0xfe; 32]), &of_file(file)));
+        }
+    }
 
     #[tokio::test]
     async fn a_hanging_upload_is_repeated_and_a_restore_outlasts_a_failure() {

@@ -16,7 +16,7 @@ mod issue;
 pub mod lan;
 
 use std::collections::HashSet;
-use std::fmt::{self, Write as _};
+use std::fmt::Write as _;
 use std::fs::Metadata;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use der::asn1::AnyRef;
 use der::{Decode as _, Reader as _, SliceReader, Tag, Tagged as _};
 use tokio_rustls::rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
@@ -45,13 +45,16 @@ const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
 
 /// Parses the certificates in a PEM file, in file order.
 pub fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let wrong = |reason: &dyn fmt::Display| {
-        format!("{} holds no certificate in PEM: {reason}", file.display())
-    };
-    let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
-        .collect::<Result<_, _>>()
-        .map_err(|error| wrong(&error))?;
-    if found.is_empty() { Err(wrong(&"the file has none")) } else { Ok(found) }
+    let found = blocks(file, pem)?;
+    if found.is_empty() {
+        return Err(format!("{} holds no certificate in PEM: the file has none", file.display()));
+    }
+    Ok(found)
+}
+
+/// Parses the blocks of one kind in a PEM file, and refuses the file if any block is unreadable.
+pub fn blocks<T: PemObject>(file: &Path, pem: &[u8]) -> Result<Vec<T>, String> {
+    tenure_text::pem(pem).map_err(|reason| format!("{} is not valid PEM: {reason}", file.display()))
 }
 
 /// Like `chain`, for certificates that this process presents. They must be X.509 version 3.
@@ -135,16 +138,16 @@ pub fn check_pair(cert: &Path, key: &Path) -> Result<(), String> {
 
 pub fn key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     check_private(file)?;
+    let keys = blocks(file, pem);
     let file = file.display();
     // `ENCRYPTED` appears in the PEM label, or in a header inside a legacy PEM section.
-    if pem.windows(9).any(|word| word == b"ENCRYPTED") {
+    if tenure_text::decode_lossy(pem).contains("ENCRYPTED") {
         return Err(format!(
             "the private key in {file} is encrypted, and a server cannot ask for its password: \
              `openssl pkey -in {file} -out NEW.key` writes the key without one"
         ));
     }
-    PrivateKeyDer::from_pem_slice(pem)
-        .map_err(|error| format!("{file} holds no private key in PEM: {error}"))
+    keys?.into_iter().next().ok_or_else(|| format!("{file} holds no private key in PEM"))
 }
 
 /// Parses trusted authorities. A bundle may have some with unsupported keys, but not only those.
@@ -170,23 +173,26 @@ pub struct RevocationList(HashSet<CertId>);
 impl RevocationList {
     /// Adds the lists in a file: several in PEM, or one in DER.
     pub fn add(&mut self, file: &Path, bytes: &[u8]) -> Result<(), String> {
-        let wrong = |reason: &dyn fmt::Display| {
-            format!("{} holds no revocation list: {reason}", file.display())
-        };
-        let is_pem = bytes.windows(11).any(|word| word == b"-----BEGIN ");
-        let lists: Vec<CertificateRevocationListDer<'_>> = match is_pem {
-            true => CertificateRevocationListDer::pem_slice_iter(bytes)
-                .collect::<Result<_, _>>()
-                .map_err(|error| wrong(&error))?,
-            false => vec![bytes.into()],
-        };
+        let lists =
+            if tenure_text::is_pem(bytes) { blocks(file, bytes)? } else { vec![bytes.into()] };
         if lists.is_empty() {
-            return Err(wrong(&"the file has none"));
+            return Err(format!("{} holds no revocation list: the file has none", file.display()));
         }
-        for list in &lists {
-            self.add_one(list).ok_or_else(|| wrong(&"it cannot be read"))?;
-        }
-        Ok(())
+        self.add_all(file, &lists)
+    }
+
+    /// Adds any lists in a file of trusted authorities, where OpenSSL would find them too.
+    pub fn add_from_bundle(&mut self, file: &Path, pem: &[u8]) -> Result<(), String> {
+        self.add_all(file, &blocks(file, pem)?)
+    }
+
+    fn add_all(
+        &mut self,
+        file: &Path,
+        lists: &[CertificateRevocationListDer<'_>],
+    ) -> Result<(), String> {
+        let all = lists.iter().try_for_each(|list| self.add_one(list));
+        all.ok_or_else(|| format!("{} holds no revocation list: it cannot be read", file.display()))
     }
 
     fn add_one(&mut self, list: &[u8]) -> Option<()> {
@@ -605,7 +611,8 @@ fn seconds(time: AnyRef<'_>) -> Option<i64> {
 }
 
 pub fn read(file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))
+    tenure_text::read_bytes(file)
+        .map_err(|error| format!("{} cannot be read: {error}", file.display()))
 }
 
 #[cfg(test)]

@@ -9,16 +9,42 @@ use std::io::{ErrorKind, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-pub(crate) use tenure_client::quoted;
-pub(crate) use tenure_client::units::duration;
+use tenure_client::units::{ParseError, short_duration};
+pub(crate) use tenure_client::units::{duration, long_duration};
+pub(crate) use tenure_client::{escaped, flag, operands, quoted};
 
 use crate::error::{Failure, exit, print_failure};
 
 /// Parses a duration into milliseconds, the unit used in API messages.
-pub(crate) fn duration_ms(text: &str) -> Result<u64, tenure_client::units::ParseError> {
-    duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+pub(crate) fn duration_ms(text: &str) -> Result<u64, ParseError> {
+    duration(text).map(millis)
+}
+
+pub(crate) fn long_duration_ms(text: &str) -> Result<u64, ParseError> {
+    long_duration(text).map(millis)
+}
+
+/// Parses how long a holder may be silent, which most other systems take in milliseconds.
+pub(crate) fn lease(text: &str) -> Result<Duration, ParseError> {
+    short_duration(text, 5_000)
+}
+
+pub(crate) fn lease_ms(text: &str) -> Result<u64, ParseError> {
+    lease(text).map(millis)
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A parser that takes a plain number of at least `plain_max` for a mistaken one of milliseconds.
+pub(crate) fn seconds_below(
+    plain_max: u32,
+) -> impl Fn(&str) -> Result<Duration, ParseError> + Clone + Send + Sync + 'static {
+    move |text| short_duration(text, plain_max)
 }
 
 /// Messages carry a value in either a text field or a bytes field. Returns whichever is set.
@@ -113,25 +139,6 @@ pub(crate) fn print_value(value: &[u8]) {
     }
 }
 
-/// Escapes the characters that a terminal would interpret, except for those in `allowed`. The text
-/// may come from an untrusted source.
-pub(crate) fn escaped(text: &str, allowed: &[char]) -> String {
-    let escape = |c: char| match c {
-        _ if allowed.contains(&c) => c.into(),
-        // Line breaks, and marks that change the direction of text and would reorder a table.
-        '\u{2028}'
-        | '\u{2029}'
-        | '\u{61c}'
-        | '\u{200e}'
-        | '\u{200f}'
-        | '\u{202a}'..='\u{202e}'
-        | '\u{2066}'..='\u{2069}' => c.escape_default().to_string(),
-        _ if c.is_control() => c.escape_default().to_string(),
-        _ => c.into(),
-    };
-    text.chars().map(escape).collect()
-}
-
 /// Like [`escaped`], but for bytes. Invalid UTF-8 is escaped too, as in `\xff`.
 pub(crate) fn readable(bytes: &[u8], allowed: &[char]) -> String {
     let rest = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
@@ -194,6 +201,12 @@ pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
         return Err(Failure::usage(format!("{} is larger than 64 MiB", path.display())));
     }
     Ok(bytes)
+}
+
+/// Reads a text file; `-` is standard input.
+pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
+    tenure_text::decode(&read_file(path)?)
+        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

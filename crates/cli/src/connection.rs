@@ -39,7 +39,9 @@ use tenure_platform::PLATFORM;
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
-use crate::common::{BuilderExt as _, escaped, locked, print_deleted, quoted, read_file};
+use crate::common::{
+    BuilderExt as _, escaped, flag, locked, operands, print_deleted, quoted, read_text,
+};
 use crate::error::{CommandResult, Failure, NO_CERTIFICATE, exit, found, unreachable_failure};
 use crate::output::{OutputFormat, output_format, print_table, record_response, show_all};
 
@@ -654,7 +656,7 @@ pub(crate) fn check_name(user: &str) -> Result<(), Failure> {
 fn read_password_file(path: &Path) -> Result<String, Failure> {
     let wrong =
         |reason: &str| Failure::usage(format!("--password-file {}: {reason}", path.display()));
-    let text = String::from_utf8(read_file(path)?).map_err(|_| wrong("it is not text"))?;
+    let text = read_text(path)?;
     let secret = text.trim_end_matches(['\n', '\r']);
     match secret {
         "" => Err(wrong("it is empty")),
@@ -785,12 +787,12 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
             return Some(NO_CERTIFICATE.to_owned());
         }
         if let Some(user) = fact("user").filter(|_| problem.message.ends_with("does not exist")) {
-            let add = format!("tenure user add {} --no-password --role ROLE", quoted(user));
+            let add = format!("tenure user add --no-password --role ROLE {}", operands([user]));
             return Some(format!(
                 "a certificate needs a user with its name, which an administrator can add: `{add}`"
             ));
         }
-        let user = quoted(fact("user").map_or("NAME", String::as_str));
+        let user = operands([fact("user").map_or("NAME", String::as_str)]);
         let login =
             || format!("log in with `{} login {user}`, or use --user NAME", login_command_prefix());
         return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));
@@ -799,8 +801,8 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
     // A permission is missing, so suggest the command that grants it.
     let right = fact("permission")?;
     let names = match (fact("name"), fact("prefix")) {
-        (Some(name), _) => format!(" --name {}", quoted(name)),
-        (_, Some(prefix)) => format!(" --prefix {}", quoted(prefix)),
+        (Some(name), _) => format!(" {}", flag("--name", name)),
+        (_, Some(prefix)) => format!(" {}", flag("--prefix", prefix)),
         _ => String::new(),
     };
     let namespace = fact("namespace").filter(|name| *name != "default");
@@ -879,7 +881,7 @@ impl Contexts {
             config.unwrap_or_else(|| "/nonexistent".into()).join("tenure/contexts.toml")
         });
 
-        let text = match fs::read_to_string(&path) {
+        let text = match tenure_text::read(&path) {
             // The file may be in the home directory of another user, as with `sudo`.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) =>

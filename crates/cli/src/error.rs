@@ -140,10 +140,10 @@ pub(crate) fn found<T>(
     found.ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("{kind} `{name}` does not exist")))
 }
 
-/// Converts a `NotFound` error into `None`.
+/// Converts the error for an object that does not exist into `None`.
 pub(crate) fn optional<T>(response: Result<T, Error>) -> Result<Option<T>, Error> {
     match response {
-        Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
+        Err(error) if error.is_absent() => Ok(None),
         response => response.map(Some),
     }
 }

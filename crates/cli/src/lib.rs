@@ -26,7 +26,7 @@ use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tenure_machine::{NextChange, pretend_next_release};
 
-use crate::arguments::{verbs, zero};
+use crate::arguments::verbs;
 use crate::commands::{
     access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock,
     log, member, migrate, namespace, once, pool, queue, relay, reserve, serve, service, session,
@@ -357,7 +357,7 @@ fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     };
 
     verbs::refuse_ambiguous(&cli, &matches, &all)?;
-    zero::refuse_zero_values(&cli, &matches)?;
+    arguments::check_values(&cli, &matches)?;
     output::apply_output_flag(&matches);
     let Cli { command } = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
 
@@ -674,7 +674,7 @@ mod tests {
             let matches = command_line()
                 .try_get_matches_from(words)
                 .unwrap_or_else(|error| panic!("{line}: {error}"));
-            zero::refuse_zero_values(&command_line(), &matches).map_err(|failure| failure.message)
+            arguments::check_values(&command_line(), &matches).map_err(|failure| failure.message)
         };
         for (line, reason) in [
             ("tenure queue put q x --ttl 0", "--ttl must be greater than 0"),
@@ -716,7 +716,7 @@ mod tests {
     fn every_command_is_tested_in_every_format() {
         let script = include_str!("../tests/it/formats.txt");
         // The commands that this script cannot test: they need another member, a file, users, a
-        // database or a ZooKeeper client, or never exit.
+        // database, a stopped job or a ZooKeeper client, or never exit.
         let elsewhere = [
             "member",
             "backup",
@@ -728,6 +728,7 @@ mod tests {
             "access disable",
             "znode get",
             "context get",
+            "job continue",
         ];
         let mut open = vec![(String::new(), command_line())];
         while let Some((path, command)) = open.pop() {

@@ -220,7 +220,7 @@ impl Driver {
                 Ok(json!({"revision": put.await?.revision}))
             }
             "get" => {
-                let record = client.get(text("key")).await?;
+                let record = in_namespace(&client, args)?.get(text("key")).await?;
                 let revision = record.as_ref().map_or(0, |record| record.mod_revision);
                 Ok(json!({
                     "value": record.as_ref().and_then(|record| record.value_str()),
@@ -523,12 +523,14 @@ impl Driver {
                 let put = put.time_zone(text("time_zone")).grace(time("grace_ms"));
                 done(if args["no_overlap"] == true { put.no_overlap() } else { put }.await)
             }
-            "schedule.get" => Ok(match client.schedule(text("name")).get().await? {
-                Some(it) => {
-                    json!({"calendar": it.calendar, "queue": it.queue, "paused": it.paused})
-                }
-                None => json!({"calendar": null}),
-            }),
+            "schedule.get" => {
+                Ok(match in_namespace(&client, args)?.schedule(text("name")).get().await? {
+                    Some(it) => {
+                        json!({"calendar": it.calendar, "queue": it.queue, "paused": it.paused})
+                    }
+                    None => json!({"calendar": null}),
+                })
+            }
             "schedule.pause" => done(client.schedule(text("name")).pause().await),
             "schedule.resume" => done(client.schedule(text("name")).resume().await),
             "schedule.delete" => done(client.schedule(text("name")).delete().await),
@@ -647,6 +649,7 @@ fn job_of(args: &Value) -> Result<NewJob, Failure> {
             ("merge_key", key) => job.merge_key(key),
             ("merge_until", "done") => job.merge_until(MergeScope::UntilDone),
             ("on_duplicate", "replace") => job.on_duplicate(OnDuplicate::ReplacePayload),
+            ("on_duplicate", "return") => job.on_duplicate(OnDuplicate::ReturnExisting),
             ("on_duplicate", "error") => job.on_duplicate(OnDuplicate::Error),
             ("at_unix_ms", _) => job.at(UNIX_EPOCH + time),
             ("priority", _) => job.priority(number.try_into()?),
@@ -848,7 +851,7 @@ impl Handler {
             sleep(Duration::from_millis(ms)).await;
         } else if let Some(key) = entry["until_key"].as_str() {
             wait_for_key(&self.client, key).boxed().await?;
-        } else if entry["keyed"].is_string() {
+        } else if entry["keyed"].is_string() || entry["keyless"].is_string() {
             self.run_keyed(entry).boxed().await?;
         } else {
             return run_and_report(&self.client, &self.job, entry).boxed().await;
@@ -926,6 +929,10 @@ impl Handler {
         let key = name(&entry["name"]);
         let call = async {
             match name(&entry["keyed"]) {
+                _ if entry["keyless"] == "enqueue" => {
+                    drop(client.queue("mails").enqueue(key).await?)
+                }
+                _ if entry["keyless"] == "counter" => drop(client.counter(key).add(1).await?),
                 "once" => _ = client.idempotent("").run_json(key, |_| async { Ok(()) }).await?,
                 "enqueue" => drop(client.queue("mails").enqueue(NewJob::new(key).key(key)).await?),
                 "take" => drop(client.pool("stock").take(key, 1).await?),
@@ -1017,6 +1024,9 @@ async fn run_step(
     let mut step = job.step(name(&args["name"])).attempt_ttl(ttl).on_unknown(on_unknown(args));
     if let Some(url) = args["settle"].as_str().map(str::to_owned) {
         step = step.settle(move |unknown| query_provider(url.clone(), unknown));
+    }
+    if args["inserted"] == true {
+        step = step.inserted();
     }
     if args["declare"] == "all" {
         step = step.fails_with(|_: &std::io::Error| Some(String::new()));
@@ -1398,11 +1408,15 @@ impl<T: Send + Sync> Followed for Following<T> {
     }
 }
 
+fn in_namespace(shared: &Client, args: &Value) -> Result<Client, Error> {
+    match args["namespace"].as_str() {
+        Some(namespace) => client(ClientOptions::default().namespace(namespace)),
+        None => Ok(shared.clone()),
+    }
+}
+
 async fn settings(shared: &Client, args: &Value) -> Result<Follower<String>, Error> {
-    let client = match args["namespace"].as_str() {
-        Some(namespace) => client(ClientOptions::default().namespace(namespace))?,
-        None => shared.clone(),
-    };
+    let client = in_namespace(shared, args)?;
     let default = name(&args["default"]).to_owned();
     let mut settings = client.settings(name(&args["name"])).default(default.clone());
     if let Some(file) = args["file"].as_str() {

@@ -93,8 +93,6 @@ pub use primitives::config::{ConfigEvent, ConfigVersion, ConfigWatch, FollowConf
 pub use primitives::counter::{Counter, CounterAdd, Sequence};
 #[doc(hidden)]
 pub use primitives::file;
-#[doc(hidden)]
-pub use primitives::follower::quoted;
 pub use primitives::follower::{Follower, Leader};
 pub use primitives::kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use primitives::registry::{
@@ -116,6 +114,8 @@ pub use transport::abandoned::finish_if_dropped;
 pub use transport::client::retry_until_response;
 pub use transport::client::{Client, ClientOptions, RETRY_MAX};
 pub use transport::clock::BootTime;
+#[doc(hidden)]
+pub use transport::commands::{escaped, flag, operands, quoted};
 #[doc(hidden)]
 pub use transport::dns::HostName;
 pub use transport::error::{Code, Error, Holder, Outcome, Problem};

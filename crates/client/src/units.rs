@@ -9,6 +9,14 @@ pub enum ParseError {
     /// The text is not a duration.
     #[error("`{0}` is not a duration: write 500ms, 15s, 1m30s, 7d or a number of seconds")]
     Duration(String),
+    /// The text is a number whose author has probably meant another unit than seconds.
+    #[error("`{number}` would be seconds: did you mean {number}{unit}? If not, write {number}s")]
+    Unit {
+        /// The text.
+        number: String,
+        /// The likely unit.
+        unit: &'static str,
+    },
     /// The text is not a size.
     #[error("`{0}` is not a size: write 64MiB, 3GiB or a number of bytes")]
     Size(String),
@@ -27,6 +35,33 @@ pub fn duration(text: &str) -> Result<Duration, ParseError> {
         Some(Ok(time)) => Ok(time),
         _ => Err(ParseError::Duration(text.to_owned())),
     }
+}
+
+/// Parses a time that is usually seconds or less, and that other programs count in milliseconds.
+///
+/// # Errors
+/// Those of [`duration`], and [`ParseError::Unit`] for a plain number of at least `plain_max`.
+pub fn short_duration(text: &str, plain_max: u32) -> Result<Duration, ParseError> {
+    duration_unless(text, |seconds| seconds >= plain_max.into(), "ms")
+}
+
+/// Parses a time that is usually hours or days, such as a retention.
+///
+/// # Errors
+/// Those of [`duration`], and [`ParseError::Unit`] for a plain number below ten minutes.
+pub fn long_duration(text: &str) -> Result<Duration, ParseError> {
+    duration_unless(text, |seconds| seconds > 0.0 && seconds < 600.0, "d")
+}
+
+fn duration_unless(
+    text: &str,
+    is_unlikely: impl Fn(f64) -> bool,
+    unit: &'static str,
+) -> Result<Duration, ParseError> {
+    if text.parse().is_ok_and(is_unlikely) {
+        return Err(ParseError::Unit { number: text.to_owned(), unit });
+    }
+    duration(text)
 }
 
 /// Parses a sequence of numbers with units, such as `1m30s`, and returns their sum in seconds.
@@ -74,6 +109,18 @@ pub fn bytes(text: &str) -> Result<u64, ParseError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_plain_number_in_an_unlikely_unit_is_refused() {
+        assert!(short_duration("3000", 50).unwrap_err().to_string().contains("mean 3000ms?"));
+        assert!(long_duration("90").unwrap_err().to_string().contains("mean 90d?"));
+
+        assert_eq!(short_duration("3", 50), duration("3s"));
+        assert_eq!(short_duration("3000s", 50), duration("50m"));
+        for text in ["90s", "86400", "0"] {
+            assert_eq!(long_duration(text), duration(text));
+        }
+    }
 
     #[test]
     fn durations_are_read_as_people_and_flock_write_them() {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Method};
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::Error as _;
 use tenure_client::http::{
@@ -48,7 +49,7 @@ pub struct Settings {
     /// The address of the application, unless it is on the command line.
     pub upstream: Option<String>,
     /// Proxies whose `X-Forwarded-` headers are trusted. Loopback and private addresses always are.
-    pub trusted_proxies: Vec<IpAddr>,
+    pub trusted_proxies: Vec<IpNet>,
     /// A page that explains the errors of the gate, as a `Link` header.
     pub documentation: HeaderValue,
     /// The routes in the order of the file. The last one matches every request.
@@ -65,7 +66,7 @@ pub struct Route {
     /// The preset that decides which responses are stored, and whether a retry waits.
     pub profile: Profile,
     /// Whether to refuse requests without a key. This applies to POST, PATCH and the method in
-    /// `match`.
+    /// `match`. A webhook always needs its key.
     pub required: bool,
     /// Whether to ignore the keys of requests. This is the default for logins, because a login may
     /// run again, and its response is a secret.
@@ -74,10 +75,10 @@ pub struct Route {
     #[serde(deserialize_with = "some_duration")]
     pub wait: Option<Duration>,
     /// How long a response is kept.
-    #[serde(deserialize_with = "a_duration")]
+    #[serde(deserialize_with = "a_long_duration")]
     pub retention: Duration,
     /// How long a key is remembered.
-    #[serde(deserialize_with = "a_duration")]
+    #[serde(deserialize_with = "a_long_duration")]
     pub key_retention: Duration,
     /// Where to find a request's idempotency key.
     pub key: KeyLocation,
@@ -178,12 +179,16 @@ impl Route {
     }
 
     pub(crate) fn requires_key(&self, method: &Method) -> bool {
-        self.required && self.is_for(method)
+        self.is_key_required() && self.is_for(method)
+    }
+
+    fn is_key_required(&self) -> bool {
+        self.required || self.profile == Profile::Webhook
     }
 
     /// True if keys are ignored for this path.
     pub(crate) fn ignores_keys(&self, path: &str) -> bool {
-        self.ignore_key.unwrap_or_else(|| !self.required && is_login(path))
+        self.ignore_key.unwrap_or_else(|| !self.is_key_required() && is_login(path))
     }
 
     /// Rejects settings that have no effect. `given` contains only the settings of this route,
@@ -223,6 +228,11 @@ impl Route {
                 "on_unknown",
                 is_event,
                 "with `profile = \"webhook\"`, where the next try always runs",
+            ),
+            (
+                "required",
+                is_event && !self.required,
+                "with `profile = \"webhook\"`, where an event without its key is always refused",
             ),
             ("settle", is_event, "with `profile = \"webhook\"`, where the next try always runs"),
             ("settle", self.on_unknown == OnUnknown::Retry, "with `on_unknown = \"retry\"`"),
@@ -318,12 +328,41 @@ impl TryFrom<String> for KeyLocation {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        if text.starts_with('/') {
-            Ok(Self::Body(text))
-        } else {
-            header_name(&text).map(Self::Header)
+        if let Some(name) = text.strip_prefix("header:") {
+            return header_name(name).map(Self::Header);
         }
+        if text.starts_with('/') {
+            return check_pointer(&text).map(|()| Self::Body(text));
+        }
+
+        // Nearly every header's name has a hyphen, and nearly no field's.
+        let is_word = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        if text.contains('-') && text.chars().all(is_word) {
+            return header_name(&text).map(Self::Header);
+        }
+        let name = text.rsplit([':', '?']).next().unwrap_or_default().trim();
+        let field = name.trim_start_matches(['$', '.']).replace('.', "/");
+        Err(format!(
+            "`{text}` does not say where the key is: write `/{field}` for a field of the body, or \
+             `header:{name}` for a header"
+        ))
     }
+}
+
+/// Refuses a JSON pointer with a slip, which would find nothing.
+fn check_pointer(pointer: &str) -> Result<(), String> {
+    let names = pointer.split('/').map(|name| name.trim().trim_start_matches("$."));
+    let names = names.filter(|name| !name.is_empty()).map(|name| match name {
+        "*" => "0",
+        name => name,
+    });
+    let meant: String = names.flat_map(|name| ["/", name]).collect();
+    if pointer == meant {
+        return Ok(());
+    }
+
+    let meant = if meant.is_empty() { "/id" } else { &meant };
+    Err(format!("`{pointer}` names no field: write `{meant}`"))
 }
 
 /// How to identify the caller.
@@ -355,7 +394,7 @@ impl TryFrom<String> for CallerSource {
                 Ok(Self::Cookie(name.to_owned()))
             }
             Some(("check", pointer)) if pointer.starts_with('/') => {
-                Ok(Self::Check(pointer.to_owned()))
+                check_pointer(pointer).map(|()| Self::Check(pointer.to_owned()))
             }
             _ => Err(format!(
                 "`{text}` does not identify a caller: use header:NAME, cookie:NAME or check:/FIELD"
@@ -412,9 +451,37 @@ impl TryFrom<String> for Pattern {
                 "`{text}` matches no request: use a method and a path, such as `POST /orders*`"
             ));
         }
+        if path.contains(" /") || path.contains(",/") {
+            return Err(format!("`{text}` has several paths: give each a `[[route]]` of its own"));
+        }
+        let meant = meant_path(path);
+        if meant != path {
+            let meant = text.replacen(path, &meant, 1);
+            return Err(format!(
+                "`{text}` would match no request: write `{meant}`. Only `*` is a wildcard, and the \
+                 query is not compared. Percent-encode a character that the path really has"
+            ));
+        }
+
         let method = if method == "*" { None } else { Some(method_of(method)?) };
         Ok(Self { method, pieces: normalize_path(path).split('*').map(str::to_owned).collect() })
     }
+}
+
+/// A path without stray spaces and a query, and with `*` for the placeholders of web frameworks and
+/// for regular expressions.
+fn meant_path(path: &str) -> String {
+    let path = path.replace("/?/", "/*/").replace(".*", "*").replace(".+", "*");
+    let path = path.split(['?', '#']).next().unwrap_or_default().trim_end().trim_end_matches('$');
+    let is_name = |text: &str| text.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
+    let segments = path.split('/').map(|segment| {
+        let is_placeholder = segment.starts_with([':', '(', '$'])
+            || segment.contains(['{', '}', '<', '>', '[', ']', '|', '\\', '^'])
+            || ["-:", "_:", ".:", "..."].iter().any(|mark| segment.contains(mark))
+            || segment.strip_prefix('*').is_some_and(is_name);
+        if is_placeholder { "*".to_owned() } else { segment.replace(char::is_whitespace, "%20") }
+    });
+    segments.collect::<Vec<_>>().join("/")
 }
 
 fn method_of(text: &str) -> Result<Method, String> {
@@ -507,8 +574,10 @@ impl Settings {
             }
         };
         let trusted = common.remove("trusted_proxies").unwrap_or(toml::Value::Array(Vec::new()));
-        let trusted_proxies =
+        let trusted: Vec<String> =
             trusted.try_into().map_err(|error| format!("`trusted_proxies`: {error}"))?;
+        let trusted_proxies =
+            trusted.iter().map(|text| range_of(text)).collect::<Result<_, _>>()?;
         let page = common.remove("documentation").unwrap_or_else(|| DEFAULT_DOCUMENTATION.into());
         let link =
             page.as_str().map(|url| format!("<{url}>; rel=\"describedby\"; type=\"text/html\""));
@@ -598,6 +667,22 @@ fn parse_route(table: toml::Table) -> Result<Route, String> {
         ));
     }
 
+    // A form may have such a field. Only where a missing key is refused would a slip be noticed.
+    if let KeyLocation::Body(pointer) = &route.key
+        && pointer.contains(['.', '['])
+        && !route.is_key_required()
+    {
+        let nested = pointer.replace(['.', '['], "/").replace(']', "");
+        return Err(format!(
+            "`key` names a single field `{}`: write `{nested}` for nested JSON, or set `required = \
+             true` if a field really has that name",
+            &pointer[1..]
+        ));
+    }
+
+    for field in route.ignore_fields.iter().filter(|field| !field.starts_with('?')) {
+        check_pointer(field).map_err(|reason| format!("`ignore_fields`: {reason}"))?;
+    }
     if matches!(route.caller, Some(CallerSource::Check(_))) && route.check.is_none() {
         return Err("`caller` uses the response of `check`: set `check`, too".to_owned());
     }
@@ -626,6 +711,13 @@ pub(crate) fn fill_in(name: &str, stars: &[&str]) -> String {
     })
 }
 
+fn range_of(text: &str) -> Result<IpNet, String> {
+    let one_address = || text.parse().map(|address: IpAddr| address.to_canonical().into());
+    text.parse().or_else(|_| one_address()).map_err(|_| {
+        format!("`trusted_proxies`: `{text}` is not an address, or a range such as 203.0.113.0/24")
+    })
+}
+
 fn header_name(text: &str) -> Result<HeaderName, String> {
     text.parse().map_err(|_| format!("`{text}` is not a valid header name"))
 }
@@ -636,7 +728,11 @@ fn header_names<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<HeaderN
 }
 
 fn a_duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    units::duration(&String::deserialize(from)?).map_err(D::Error::custom)
+    units::short_duration(&String::deserialize(from)?, 5_000).map_err(D::Error::custom)
+}
+
+fn a_long_duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    units::long_duration(&String::deserialize(from)?).map_err(D::Error::custom)
 }
 
 fn some_duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
@@ -691,6 +787,71 @@ mod tests {
     }
 
     #[test]
+    fn what_can_never_match_is_refused_with_its_right_form() {
+        for (setting, wrong, right) in [
+            ("match", "POST /webhooks/{shop}", "POST /webhooks/*"),
+            ("match", "/orders/:id/pay", "/orders/*/pay"),
+            ("match", "POST /orders/<int:id>", "POST /orders/*"),
+            ("match", "POST /orders/[id]", "POST /orders/*"),
+            ("match", "POST /orders/.*", "POST /orders/*"),
+            ("match", "POST /orders ", "POST /orders"),
+            ("match", "POST /orders$", "POST /orders"),
+            ("match", "POST /hook?shop=1", "POST /hook"),
+            ("match", "POST /orders.*", "POST /orders*"),
+            ("match", "POST /shops/$shop", "POST /shops/*"),
+            ("match", "POST /files/*path", "POST /files/*"),
+            ("match", "POST /a/order-:id", "POST /a/*"),
+            ("match", "POST /files/...", "POST /files/*"),
+            ("match", "POST /files/?/x", "POST /files/*/x"),
+            ("key", "id", "/id"),
+            ("key", "body:id", "/id"),
+            ("key", "Header:X-Id", "header:X-Id"),
+            ("key", "/$.id", "/id"),
+            ("key", "/data.id", "/data/id"),
+            ("key", "/items[0].id", "/items/0/id"),
+            ("key", "/items/*/id", "/items/0/id"),
+            ("key", "$.data.id", "/data/id"),
+            ("key", "/id ", "/id"),
+            ("key", "/data/id/", "/data/id"),
+            ("key", "Event_Id", "header:Event_Id"),
+        ] {
+            let route = if setting == "key" { "[[route]]\nmatch = '/a'" } else { "[[route]]" };
+            let read = |value| Settings::read(&format!("{route}\n{setting} = '{value}'"));
+
+            let reason = read(wrong).unwrap_err();
+            assert!(reason.contains(&format!("`{right}`")), "{reason}");
+            assert!(read(right).is_ok(), "{right}");
+        }
+
+        for path in
+            ["/v1/jobs:cancel", "/odata/%24batch", "/*.json", "/Orders(7)", "/a%20b", "/%7Bx%7D"]
+        {
+            assert!(Pattern::try_from(path.to_owned()).is_ok(), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_webhook_needs_its_key() {
+        let settings = Settings::read("profile = 'webhook'").unwrap();
+        let route = settings.route(&Method::POST, "/login").0;
+
+        assert!(route.requires_key(&Method::POST) && !route.ignores_keys("/login"));
+        assert!(!route.requires_key(&Method::GET));
+    }
+
+    #[test]
+    fn trusted_proxies_are_addresses_or_ranges() {
+        let text = "trusted_proxies = ['203.0.113.0/24', '2001:db8::/32', '198.51.100.9']";
+        let ranges = Settings::read(text).unwrap().trusted_proxies;
+        let trusts = |address: &str| {
+            ranges.iter().any(|range| range.contains(&address.parse::<IpAddr>().unwrap()))
+        };
+
+        assert!(["203.0.113.77", "2001:db8::7", "198.51.100.9"].into_iter().all(trusts));
+        assert!(!["203.0.114.1", "2001:db9::7", "198.51.100.10"].into_iter().any(trusts));
+    }
+
+    #[test]
     fn logins_need_no_key() {
         let settings =
             Settings::read("[[route]]\nmatch = \"POST /b/login\"\nkeep_cookies = true\n").unwrap();
@@ -722,6 +883,12 @@ mod tests {
             ("[[route]]\nwait = \"1s\"", "no `match`"),
             ("[[route]]\nmatch = \"/a/*\"\nfence = \"a/{2}\"", "fence"),
             ("timeout = \"0s\"", "timeout"),
+            ("timeout = \"30000\"", "30000ms?"),
+            ("[[route]]\nmatch = \"POST /a, /b\"", "several paths"),
+            ("key_retention = \"90\"", "90d?"),
+            ("trusted_proxies = [\"203.0.113.0/33\"]", "203.0.113.0/24"),
+            ("ignore_fields = [\"sent_at\"]", "`/sent_at`"),
+            ("profile = \"webhook\"\nrequired = false", "required"),
             // Settings without an effect.
             ("match = \"POST /a\"", "match"),
             ("[[route]]\nmatch = \"post /a\"", "`POST`"),

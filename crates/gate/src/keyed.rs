@@ -168,6 +168,12 @@ struct Run {
     draining: watch::Receiver<bool>,
 }
 
+/// Makes records only mark a key. They stand for no work, so an interrupted one is exempt from
+/// reports, as a webhook's event is.
+fn as_mark(records: Idempotent) -> Idempotent {
+    records.on_unknown(OnUnknown::Retry).webhook(true)
+}
+
 /// The attempts on [`KeyedRequest::second`] and [`KeyedRequest::host`]. Those records only mark the
 /// key as used.
 #[derive(Clone, Default)]
@@ -356,7 +362,7 @@ impl GateState {
         let content_owner = format!("content {}", hex(&content.digest[..16]));
         let second_record = |owner: &str, fingerprint: Fingerprint, retention: Duration| {
             let records = self.client.idempotent(scope(owner)).fingerprint(fingerprint);
-            records.on_unknown(OnUnknown::Retry).retention(retention)
+            as_mark(records).retention(retention)
         };
 
         let (main_scope, second) = match caller.stored_name().as_deref() {
@@ -383,6 +389,7 @@ impl GateState {
             .idempotent(main_scope)
             .fingerprint(with_proof(content, caller, key))
             .on_unknown(route.on_unknown())
+            .webhook(route.profile == config::Profile::Webhook)
             .has_settle(route.settle.is_some())
             .retention(route.retention)
             .key_retention(route.key_retention);
@@ -394,7 +401,7 @@ impl GateState {
         let scope = self.scope(route, parts, "any-host".to_owned(), parts.uri.path());
         let records =
             self.client.idempotent(scope).fingerprint(Fingerprint::of(site(&parts.headers)));
-        records.on_unknown(OnUnknown::Retry).retention(route.key_retention.max(route.retention))
+        as_mark(records).retention(route.key_retention.max(route.retention))
     }
 
     /// The scope of a key: service, caller, method and path. The route may add headers to the

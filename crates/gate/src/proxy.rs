@@ -155,7 +155,7 @@ impl Routes {
                 ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
             }
         };
-        is_near || self.settings.trusted_proxies.contains(&peer)
+        is_near || self.settings.trusted_proxies.iter().any(|range| range.contains(&peer))
     }
 
     fn head_timeout(&self, peer: IpAddr) -> Duration {

@@ -589,6 +589,8 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         &[],
         jobs.failing as f64,
     );
+    let help = "Jobs that wait because their handler has renamed, removed or skipped a step.";
+    out.gauge("tenure_jobs_stopped", help, &[], jobs.stopped as f64);
     let help = "Age of the oldest ready job in all queues.";
     out.gauge(
         "tenure_job_oldest_ready_seconds",

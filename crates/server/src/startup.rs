@@ -42,6 +42,12 @@ fn check_values(config: &Config) -> Result<(), StartError> {
              tick",
         );
     }
+    if config.election_timeout > Duration::from_secs(50) {
+        return invalid_setting(
+            "--election-timeout must be at most 50s, because no write succeeds for that long after \
+             a leader has failed",
+        );
+    }
     if config.max_request_bytes == 0 || config.max_request_bytes > 64 << 20 {
         return invalid_setting("--max-request-bytes must be between 1 and 64MiB");
     }

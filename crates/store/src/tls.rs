@@ -26,7 +26,6 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, ServerName, UnixTime,
 };
@@ -253,9 +252,7 @@ fn is_known_unrevoked(
 
 fn revocation_lists(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
     let pem = tenure_certs::read(file)?;
-    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&pem)
-        .collect::<Result<_, _>>()
-        .unwrap_or_default();
+    let mut lists: Vec<CertificateRevocationListDer<'_>> = tenure_certs::blocks(file, &pem)?;
     if lists.is_empty() {
         return Err(format!("{} holds no certificate revocation list in PEM", file.display()));
     }

@@ -117,7 +117,7 @@ const HINTS: [(&str, &str, &str); 32] = [
         "release unlock free steal",
         "a job returns when its visibility ends; `tenure job retry` is for failed jobs",
     ),
-    ("queue", "cancel job", "`tenure job --help` lists the commands for a single job"),
+    ("queue", "job", "`tenure job --help` lists the commands for a single job"),
     (
         "queue",
         "dead failed",

@@ -6,12 +6,11 @@
 //! in all commands. Where zero or an empty string is a normal value, the argument is marked with
 //! [`ZeroIsAValue`].
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::builder::ArgExt;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, Id};
+use clap::{Arg, ArgMatches};
 
 use crate::connection::HEADING;
 use crate::error::Failure;
@@ -21,24 +20,8 @@ pub(crate) struct ZeroIsAValue;
 
 impl ArgExt for ZeroIsAValue {}
 
-/// Fails if an argument is zero or empty and not marked with [`ZeroIsAValue`].
-pub(crate) fn refuse_zero_values(cli: &Command, matches: &ArgMatches) -> Result<(), Failure> {
-    let mut known: BTreeMap<&str, &Arg> = BTreeMap::new();
-    let mut command = cli;
-    let mut matches = matches;
-    loop {
-        known.extend(command.get_arguments().map(|arg| (arg.get_id().as_str(), arg)));
-        for arg in matches.ids().filter_map(|id| known.get(Id::as_str(id))) {
-            check(arg, matches)?;
-        }
-        let Some((name, inner)) = matches.subcommand() else { return Ok(()) };
-        command = command.find_subcommand(name).expect("its arguments were just read");
-        matches = inner;
-    }
-}
-
 /// Fails if the user set `arg` to zero or to an empty string. Defaults are not checked.
-fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
+pub(super) fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
     let id = arg.get_id().as_str();
     let source = matches.value_source(id);
     let is_flag = source == Some(ValueSource::CommandLine);

@@ -10,7 +10,7 @@ use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use tenure_client::{Client, Code, Error};
 use tenure_wire::tenure::v1::{self, Permission};
 
-use crate::common::{print_deleted, quoted};
+use crate::common::{operands, print_deleted, quoted};
 use crate::connection::{
     AsMember, CommonArgs, check_name, command_prefix, login_command_prefix, new_password,
     password_on_command_line,
@@ -136,7 +136,7 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
                     out!(
                         "added user `{name}`. It has no role yet: `{} user grant {} ROLE`",
                         command_prefix(),
-                        quoted(&name)
+                        operands([&name])
                     );
                 } else {
                     out!("added user `{name}` with role {roles}");
@@ -319,7 +319,7 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
                 out!(
                     "added role `{name}`. It has no permissions yet: `{} role grant {} ...`",
                     command_prefix(),
-                    quoted(&name)
+                    operands([&name])
                 );
             })
         }
@@ -431,11 +431,11 @@ async fn warn_of_cleanups_into(common: &CommonArgs, lost: &Permission) -> Result
             let Some(cleanup) = cleanup.filter(|cleanup| is_lost(cleanup)) else { continue };
             err!(
                 "warning: anyone who may write the queue `{0}` can still add jobs to `{cleanup}`, \
-                 which gets its cleanups. To end those, run `{1} queue configure {2} \
-                 --no-cleanup{namespace_flag}`",
+                 which gets its cleanups. To end those, run `{1} queue configure \
+                 --no-cleanup{namespace_flag} {2}`",
                 queue.name,
                 command_prefix(),
-                quoted(&queue.name)
+                operands([&queue.name])
             );
         }
 

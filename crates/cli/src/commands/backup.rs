@@ -24,6 +24,7 @@ use tonic::transport::Channel;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::serve::notify_systemd;
 use crate::commands::snapshot::{self, FileCommand};
+use crate::common::long_duration;
 use crate::common::read_file;
 use crate::connection::{CommonArgs, dial};
 use crate::error::{CommandResult, Failure, exit};
@@ -59,6 +60,7 @@ pub(crate) enum BackupCommand {
     /// Show the chains of a continuous backup, and the times that each can restore
     List {
         /// Directory, or s3://BUCKET/PREFIX
+        #[arg(value_name = "LOCATION")]
         url: String,
     },
     /// Restore a backup in memory, and compare it with the cluster's checksums
@@ -67,6 +69,7 @@ pub(crate) enum BackupCommand {
     /// check an upgrade against your own traffic.
     Verify {
         /// Directory, s3://BUCKET/PREFIX, or a file from `tenure backup save`
+        #[arg(value_name = "BACKUP")]
         url: String,
         #[command(flatten)]
         source: SourceArgs,
@@ -102,6 +105,7 @@ pub(crate) enum BackupCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
     /// Directory, or s3://BUCKET/PREFIX; the AWS_* variables give endpoint and credentials
+    #[arg(value_name = "LOCATION")]
     url: String,
     #[command(flatten)]
     key: KeyArg,
@@ -109,10 +113,10 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with = "key_file")]
     unencrypted: bool,
     /// How far back the backup reaches
-    #[arg(long, default_value = "7d", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "7d", value_name = "DURATION", value_parser = long_duration)]
     retention: Duration,
     /// Time between two bases; one is also taken when the log outgrows the last
-    #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = long_duration)]
     base_interval: Duration,
     /// Time between two uploads of the log, at most 1m
     #[arg(long, default_value = "1s", value_name = "DURATION", value_parser = duration)]

@@ -13,7 +13,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::{Value, json};
 use tenure_http::json::{self, MessageLayout};
 
-use crate::common::{payload, read_file};
+use crate::common::read_text;
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit, print_failure};
 use crate::output::{document_of, print_table, show_all, show_document, show_json};
@@ -90,9 +90,8 @@ pub(crate) async fn run(common: &CommonArgs, args: CallArgs) -> CommandResult {
         let rows = calls.iter().map(|call| row![call.name, call.method.input().name()]);
         return show_all("call", &all.collect::<Vec<_>>(), || print_table("CALL, REQUEST", rows));
     };
-    show_json(
-        &invoke(common, name.trim_start_matches("/v1/"), &payload(args.request.into())?).await?,
-    )
+    let request = if args.request == "-" { read_text("-".as_ref())? } else { args.request };
+    show_json(&invoke(common, name.trim_start_matches("/v1/"), request.as_bytes()).await?)
 }
 
 /// Makes a call with a request in JSON. Returns the response of the HTTP API.
@@ -157,7 +156,7 @@ pub(crate) struct TxnArgs {
 
 /// Runs a transaction. Prints the response of each operation, and the compare that failed.
 pub(crate) async fn transact(common: &CommonArgs, args: TxnArgs) -> CommandResult {
-    let response = invoke(common, "txn:run", &read_file(&args.file)?).await?;
+    let response = invoke(common, "txn:run", read_text(&args.file)?.as_bytes()).await?;
     let succeeded = response["succeeded"] == true;
     let exit_code = show_document("", response.clone(), || print(&response, succeeded))?;
     Ok(if succeeded { exit_code } else { ExitCode::from(exit::CONFLICT) })

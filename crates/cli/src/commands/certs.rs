@@ -16,7 +16,7 @@ use tenure_client::file::NewFile;
 use tenure_runtime::config::{REVOKED_FILE, TLS_ONLY_FILE};
 
 use crate::commands::serve::{SECRET_VARIABLE, read_cluster_secret};
-use crate::common::{duration, quoted};
+use crate::common::{long_duration, quoted};
 use crate::error::{CommandResult, Failure, exit};
 
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ pub(crate) struct IssueArgs {
     #[arg(long, default_value = ".", value_name = "DIR")]
     out: PathBuf,
     /// How long the certificate is valid
-    #[arg(long, default_value = "365d", value_parser = duration, value_name = "DURATION")]
+    #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     valid_for: Duration,
 }
 
@@ -154,7 +154,7 @@ impl SecretSource {
         let stored_secret = self.directory.data_dir.join("cluster-secret");
         let text = match read_cluster_secret(self.cluster_secret_file.as_deref())? {
             Some(text) => text,
-            None => std::fs::read_to_string(&stored_secret).map_err(|error| {
+            None => tenure_text::read(&stored_secret).map_err(|error| {
                 Failure::usage(format!(
                     "cannot find the cluster's secret: {}: {error}",
                     stored_secret.display()

@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum as _};
 use serde_json::Value;
-use tenure_client::{Client, Code, JobHandle, JobResultError, SendOutcome};
+use tenure_client::{Client, JobHandle, JobResultError, SendOutcome};
 use tenure_wire::tenure::v1;
 
 use crate::commands::find::RecordPages;
 use crate::commands::once::{DecisionArg, ErrorArgs, ResultArgs, for_scope};
 use crate::commands::queue::{purge_request, with_cancel_hint};
-use crate::common::{duration, print_deleted, quoted, readable, text_or_bytes};
+use crate::common::{duration, flag, operands, print_deleted, quoted, readable, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::listing::Listing;
@@ -84,6 +84,10 @@ pub(crate) enum JobCommand {
     /// Try a dead job again, or end its pause after a failed attempt
     #[command(alias = "redrive")]
     Retry(JobArg),
+    /// Let a job go on that was stopped because its handler's steps have changed
+    ///
+    /// Its new step runs. If it was renamed, this repeats its work: restore its name instead.
+    Continue(JobArg),
     /// Cancel a job; if it is running, its worker is asked to stop
     ///
     /// If its queue has a cleanup queue, this starts a cleanup, even for a dead job.
@@ -210,6 +214,7 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
         JobCommand::RunNow(job) => run_now(&client, &job).await,
         JobCommand::Reconcile(args) => reconcile(&client, args).await,
         JobCommand::Retry(job) => retry(&client, job.read(&client).await?).await,
+        JobCommand::Continue(job) => continue_job(&client, job.read(&client).await?).await,
         JobCommand::Cancel { job, reason, force } => {
             let v1::JobGetRequest { id, queue, key, .. } = job.request();
             let request =
@@ -327,9 +332,9 @@ async fn find_step(
 
 pub(crate) fn decision_hint(id: &str, step: &str) -> String {
     format!(
-        "decide with `{} job reconcile {id} --step {} DECISION`",
+        "decide with `{} job reconcile {id} {} DECISION`",
         command_prefix(),
-        quoted(step)
+        flag("--step", step)
     )
 }
 
@@ -351,9 +356,14 @@ fn next_action(job: &v1::Job) -> Option<String> {
         "waiting" => {
             let is_awaited =
                 |wait: &&v1::JobWait| !wait.sleep && job.waiting_for.contains(&wait.name);
-            let name = quoted(&job.waits.iter().find(is_awaited)?.name);
-            format!("`{tenure} job send {id} --name {name} --value VALUE` ends the wait")
+            let name = flag("--name", &job.waits.iter().find(is_awaited)?.name);
+            format!("`{tenure} job send {id} {name} --value VALUE` ends the wait")
         }
+        "needs-decision" if is_stopped(job) => format!(
+            "deploy the step under its old name. Or let the new step run: `{tenure} job continue \
+             {id}`, or for all such jobs `{tenure} queue continue {}`",
+            operands([&job.queue])
+        ),
         "needs-decision" => {
             let hint = decision_hint(id, job.waiting_for.first()?);
             let release =
@@ -363,7 +373,7 @@ fn next_action(job: &v1::Job) -> Option<String> {
         "dead" if job.reason_code() == "value-unread" => format!(
             "fix the handler, and run `{tenure} queue redrive --require-read {} {id}`. Or act on \
              the value yourself: `{tenure} job retry {id}` lets the job finish without it",
-            quoted(&job.queue)
+            operands([&job.queue])
         ),
         "dead" if !job.details_expired => format!("`{tenure} job retry {id}` tries it again"),
         _ => return None,
@@ -388,6 +398,10 @@ fn next_action_after_cleanup(job: &v1::Job, cleanup: &v1::JobCleanup) -> Option<
     }
 }
 
+fn is_stopped(job: &v1::Job) -> bool {
+    job.reason_code() == "steps-changed"
+}
+
 fn has_succeeded_too_late(job: &v1::Job) -> bool {
     job.reason_code() == "succeeded-late"
 }
@@ -403,6 +417,7 @@ fn describe_state(job: &v1::Job) -> String {
     match &*job.state {
         "waiting" => format!("waiting for `{names}`"),
         "sleeping" => format!("sleeping in `{names}`"),
+        "needs-decision" if is_stopped(job) => format!("needs-decision: `{names}` not replayed"),
         "needs-decision" => format!("needs-decision on step `{names}`"),
         "snoozed" if !names.is_empty() => format!("snoozed while step `{names}` runs"),
         state if job.cancel_requested => format!("{state}, and asked to stop"),
@@ -444,6 +459,22 @@ async fn retry(client: &Client, job: v1::Job) -> CommandResult {
     };
     let hint = next_action(&job).filter(|_| job.state != "dead" || job.cleanup.is_some());
     Err(Failure::new(exit::CONFLICT, format!("cannot retry job {title}: {reason}")).hint_if(hint))
+}
+
+async fn continue_job(client: &Client, job: v1::Job) -> CommandResult {
+    let title = job_title(&job.id, job.key());
+    let request = v1::RedriveRequest {
+        queue: job.queue.clone(),
+        ids: vec![job.id.clone()],
+        steps_changed: true,
+        ..Default::default()
+    };
+    if client.change(request).await?.count > 0 {
+        return show::<v1::SweepReply>(&job.id, || out!("job {title} continues"));
+    }
+
+    let reason = format!("job {title} is not stopped: its state is {}", describe_state(&job));
+    Err(Failure::new(exit::CONFLICT, reason).hint_if(next_action(&job)))
 }
 
 /// Reports what a cancellation achieved, given the job's `state` after it.
@@ -515,7 +546,7 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
             request.limit = listing.page_size().or(Some(1));
             let page = match client.read(request.clone()).await {
                 // An empty queue can be removed at any time.
-                Err(error) if is_all_queues && error.code() == Some(Code::NotFound) => break,
+                Err(error) if is_all_queues && error.is_absent() => break,
                 page => page?,
             };
             let is_at_limit = listing.page_size().is_none();
@@ -592,9 +623,14 @@ pub(crate) fn print_job(job: &v1::Job) {
     let tick = job.headers.get("tenure-tick-ms").and_then(|unix_ms| unix_ms.parse().ok());
     let headers: Vec<_> =
         job.headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let remaining =
-        if job.remaining_ms == 0 { String::new() } else { format_duration_ms(job.remaining_ms) };
+    let stays = job.state == "dead" && job.remaining_ms == 0 && !job.details_expired;
+    let remaining = match job.remaining_ms {
+        0 if stays && job.cleanup.is_none() => "until it is retried, cancelled or deleted".into(),
+        0 => String::new(),
+        remaining_ms => format_duration_ms(remaining_ms),
+    };
     let remaining_label = match &*job.state {
+        _ if stays => "kept",
         _ if is_finished(job) => "kept for",
         "leased" => "visibility left",
         "waiting" => "times out in",
@@ -661,6 +697,11 @@ fn print_timeline(job: &v1::Job) {
     events.extend(attempt_events(job));
     events.extend(job.steps.iter().map(|step| step_event(job, step)));
     events.extend(job.waits.iter().map(wait_event));
+    events.extend(job.dropped_values.iter().map(|value| Event {
+        outcome: format!("dropped: {}", value.outcome),
+        detail: readable(value.value.as_bytes(), &[]),
+        ..moment(value.age_ms, &format!("  value {}", value.name))
+    }));
     if is_finished(job) {
         events.push(moment(job.since_ms, &job.state));
     }
@@ -735,6 +776,7 @@ fn step_event(job: &v1::Job, step: &v1::JobStep) -> Event {
         _ if step.state == "needs-reconcile" && !step.key.is_empty() => {
             decision_hint(&job.id, &step.name)
         }
+        _ if step.error.is_some() => step.error().to_owned(),
         0 | 1 => String::new(),
         attempts => format!("{attempts} attempts"),
     };

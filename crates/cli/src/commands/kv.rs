@@ -306,8 +306,9 @@ fn key_failure(key: &[u8], error: tenure_client::Error) -> Failure {
     if is_conflict {
         failure.message =
             failure.message.replacen("the key", &format!("key `{}`", readable(key, &[])), 1);
+        let end_of_flags = if key.starts_with(b"-") { "-- " } else { "" };
         failure = failure.hint(format!(
-            "`{} get {} -o yaml` shows it",
+            "`{} get -o yaml {end_of_flags}{}` shows it",
             command_prefix(),
             quoted_bytes(key)
         ));

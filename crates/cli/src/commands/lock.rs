@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::arguments::verbs::verb_as_name_hint;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::watch::watch_object;
-use crate::common::{BuilderExt as _, duration, hostname, one_of, quoted, text_or_bytes};
+use crate::common::{BuilderExt as _, duration, hostname, lease, one_of, operands, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::waiting::{WaitStatus, describe_owner, with_wait_status};
@@ -158,7 +158,7 @@ enum LockVerb {
 #[derive(Debug, Args)]
 struct HoldArgs {
     /// How long it stays held after the last renewal
-    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = lease)]
     ttl: Duration,
     /// Do not wait: fail immediately if another client holds it
     #[arg(long, short = 'n', visible_alias = "nb")]
@@ -228,7 +228,7 @@ impl LockArgs {
 
         if self.command.is_empty() {
             return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(
-                format!("`{} lock get {}` shows who holds it", command_prefix(), quoted(name)),
+                format!("`{} lock get {}` shows who holds it", command_prefix(), operands([name])),
             ));
         }
         if name.is_empty() || name.len() > 1_024 {
@@ -561,7 +561,7 @@ impl LockedCommand<'_> {
             (None, _) => error.to_string(),
         };
         let hint =
-            format!("see `{} lock get {}` for details; {wait}", command_prefix(), quoted(name));
+            format!("see `{} lock get {}` for details; {wait}", command_prefix(), operands([name]));
         Failure::new(self.hold.conflict_exit_code, message).hint(hint)
     }
 
@@ -697,8 +697,12 @@ async fn refuse_release(client: &Client, command: &str, name: String) -> Command
         return Err(free.hint(verb_as_name_hint(command, "release")));
     };
 
-    let release =
-        format!("{} {command} release {} --token {}", command_prefix(), quoted(&name), first.token);
+    let release = format!(
+        "{} {command} release --token {} {}",
+        command_prefix(),
+        first.token,
+        operands([&name])
+    );
     Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released"))
         .hint(format!("it is released when its command ends; `{release}` takes it away by force")))
 }
@@ -720,7 +724,7 @@ async fn force_release(client: &Client, name: String, token: u64, reason: String
         let hint = format!(
             "`{} lock get {}` shows the holder and its token",
             command_prefix(),
-            quoted(&name)
+            operands([&name])
         );
         let is_wrong_token = error.code() == Some(Code::Fenced);
         Failure::from(error).hint_if(is_wrong_token.then_some(hint))

@@ -17,6 +17,7 @@ use tenure_replica::ProblemKind;
 use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, Member};
 
+use crate::common::operands;
 use crate::common::quoted;
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
@@ -554,7 +555,7 @@ fn print_added(
             format!(
                 "it stays a learner until `{} member promote {}`",
                 command_prefix(),
-                quoted(&member.name)
+                operands([&member.name])
             )
         }
         None => "it becomes a voter when it has caught up".to_owned(),

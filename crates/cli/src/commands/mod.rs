@@ -31,6 +31,7 @@ pub(crate) mod simulate;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod store;
+pub(crate) mod sweeps;
 pub(crate) mod tour;
 pub(crate) mod watch;
 pub(crate) mod znode;

@@ -32,8 +32,8 @@ use tenure_wire::tenure::v1;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::find::RecordPages;
 use crate::common::{
-    BuilderExt as _, default_holder_name, duration, locked, one_of, parse_pair, print_deleted,
-    print_value, quoted, read_file, text_or_bytes,
+    BuilderExt as _, default_holder_name, duration, flag, lease, locked, long_duration, one_of,
+    operands, parse_pair, print_deleted, print_value, quoted, read_file, text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional, print_failure};
@@ -124,7 +124,7 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "NAME")]
     by: Option<String>,
     /// How long the attempt lasts after the last sign of life of this process
-    #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = lease)]
     ttl: Duration,
     /// Store nothing if the command fails, so that the next run tries again
     ///
@@ -423,7 +423,7 @@ fn state() -> impl TypedValueParser<Value = String> {
 }
 
 fn retention(text: &str) -> Result<Duration, tenure_client::units::ParseError> {
-    if text == "forever" { Ok(FOREVER) } else { duration(text) }
+    if text == "forever" { Ok(FOREVER) } else { long_duration(text) }
 }
 
 /// Runs the user's command once, or a subcommand that inspects or changes idempotency records.
@@ -750,7 +750,7 @@ fn scopes_hint(records: &[v1::IdempotencyRecord]) -> String {
     let choices = records
         .iter()
         .take(SCOPES_MAX)
-        .map(|record| format!("\n  --scope {}   {}", quoted(&record.scope), record.state));
+        .map(|record| format!("\n  {}   {}", flag("--scope", &record.scope), record.state));
     format!("use one of these:{}", choices.collect::<String>())
 }
 
@@ -797,7 +797,7 @@ async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
         missing.hint(format!(
             "`{} find {}` searches all scopes, queues and pools",
             command_prefix(),
-            quoted(key)
+            operands([key])
         ))
     })?;
     let document = take_latest_response::<v1::IdempotencyGetReply>()?;
@@ -832,11 +832,11 @@ pub(crate) fn print_record(record: &v1::IdempotencyRecord) {
 
 fn reconcile_hint(key: &str, scope: &str) -> String {
     let scope =
-        if scope.is_empty() { String::new() } else { format!(" --scope {}", quoted(scope)) };
-    let reconcile = format!("{} once reconcile {}", command_prefix(), quoted(key));
+        if scope.is_empty() { String::new() } else { format!(" {}", flag("--scope", scope)) };
+    let reconcile = format!("{} once reconcile{scope} {}", command_prefix(), operands([key]));
     format!(
-        "check whether the work was done, then run one of these:\n  {reconcile} complete{scope}   \
-         it was: never run it again\n  {reconcile} release{scope}    it was not: the next run does \
+        "check whether the work was done, then run one of these:\n  {reconcile} complete   \
+         it was: never run it again\n  {reconcile} release    it was not: the next run does \
          it"
     )
 }

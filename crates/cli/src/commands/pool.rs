@@ -6,7 +6,7 @@ use tenure_client::{Client, Code};
 use tenure_wire::tenure::v1;
 
 use crate::arguments::zero::ZeroIsAValue;
-use crate::common::{print_deleted, quoted};
+use crate::common::{operands, print_deleted};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, optional};
 use crate::output::{ListArgs, format_duration_ms, print_extra_table, print_table, show};
@@ -99,7 +99,7 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
 }
 
 pub(crate) fn holds_hint(pool: &str) -> String {
-    format!("`{} pool get {}` shows the holds", command_prefix(), quoted(pool))
+    format!("`{} pool get {}` shows the holds", command_prefix(), operands([pool]))
 }
 
 /// Shows a pool with all its holds and waiters.

@@ -26,10 +26,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::arguments::zero::ZeroIsAValue;
-use crate::commands::job;
+use crate::commands::{job, sweeps};
 use crate::common::{
-    BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload,
-    print_deleted, quoted, readable, text_or_bytes,
+    BuilderExt as _, default_holder_name, duration, duration_ms, flag, lease, lease_ms, locked,
+    long_duration_ms, operands, parse_pair, payload, print_deleted, readable, text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
@@ -103,10 +103,27 @@ pub(crate) enum QueueCommand {
         /// This many a second [default: all at once]
         #[arg(long, value_name = "N")]
         rate: Option<u64>,
-        /// Do not let the named jobs finish without a value that they have left unread
+        /// Do not let the named jobs finish without an unread value, and skip overtaken ones
         #[arg(long, requires = "jobs")]
         require_read: bool,
+        /// Also retry the jobs that a later job of their group has overtaken; they run after it
+        #[arg(long)]
+        include_overtaken: bool,
     },
+    /// Let the jobs go on that were stopped because their handler's steps have changed
+    ///
+    /// Their new steps run. If a step was renamed, that repeats its work: restore its name instead.
+    Continue {
+        queue: String,
+        /// This many a second [default: all at once]
+        #[arg(long, value_name = "N")]
+        rate: Option<u64>,
+    },
+    /// Cancel all jobs in a state, such as the dead ones
+    ///
+    /// If the queue has a cleanup queue, this starts their cleanups. `tenure job cancel` cancels
+    /// a single job.
+    Cancel(sweeps::CancelArgs),
     /// Create a queue, or change its settings
     #[command(visible_alias = "create")]
     Configure(Box<ConfigureArgs>),
@@ -130,7 +147,8 @@ pub(crate) enum QueueCommand {
     /// Delete a queue with its settings and all its jobs
     Delete {
         queue: String,
-        /// Delete it even if jobs are running, or would miss their cleanups
+        /// Delete it even if jobs are running, would miss their cleanups, or are unfinished and
+        /// have a done or unknown step
         #[arg(long)]
         force: bool,
     },
@@ -145,7 +163,7 @@ pub(crate) struct EnqueueArgs {
     #[arg(long, value_name = "KEY", group = "keys")]
     key: Option<String>,
     /// How long the key stays used after the job has ended [default: 7d]
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms, requires = "key")]
+    #[arg(long, value_name = "DURATION", value_parser = long_duration_ms, requires = "key")]
     key_retention: Option<u64>,
     /// Add no second job with this merge key until the first has started
     #[arg(long, value_name = "KEY", group = "keys")]
@@ -153,6 +171,9 @@ pub(crate) struct EnqueueArgs {
     /// With --merge-key: replace the payload of the waiting job
     #[arg(long, requires = "merge_key", conflicts_with_all = ["unique", "key"])]
     replace: bool,
+    /// With --merge-key: keep the payload of the waiting job, and drop this one
+    #[arg(long, requires = "merge_key", conflicts_with_all = ["replace", "unique", "key"])]
+    keep_first: bool,
     /// With either key: fail if there is such a job (exit code 10)
     #[arg(long, requires = "keys")]
     unique: bool,
@@ -170,8 +191,8 @@ struct JobArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
     delay: Option<u64>,
     /// Priority from -8 to 7; higher ones run first
-    #[arg(long, default_value_t = 0, allow_negative_numbers = true, hide_default_value = true)]
-    priority: i32,
+    #[arg(long, allow_negative_numbers = true)]
+    priority: Option<i32>,
     /// Jobs of a group run in order
     #[arg(long, default_value = "", hide_default_value = true)]
     group: String,
@@ -182,7 +203,7 @@ struct JobArgs {
     #[arg(long, value_name = "N")]
     max_attempts: Option<u32>,
     /// How long a delivery lasts without a heartbeat [default: the setting of the queue]
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = lease_ms)]
     visibility: Option<u64>,
     /// Begin no attempt after this time, unless the job has begun a step or a wait
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
@@ -197,7 +218,7 @@ impl JobArgs {
         Ok(v1::NewJob {
             payload_bytes: payload(text)?.into(),
             delay_ms: self.delay.unwrap_or(0),
-            priority: self.priority,
+            priority: self.priority.unwrap_or(0),
             group: self.group,
             tenant: self.tenant,
             max_attempts: self.max_attempts,
@@ -225,7 +246,7 @@ pub(crate) struct ConfigureArgs {
     /// The queue; it is created if it does not exist
     queue: String,
     /// How long a delivery lasts without a heartbeat
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = lease_ms)]
     visibility: Option<u64>,
     /// A job is dead after this many attempts
     #[arg(long, value_name = "N")]
@@ -234,8 +255,12 @@ pub(crate) struct ConfigureArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
     backoff: Option<u64>,
     /// How long records of done jobs are kept
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
+    #[arg(long, value_name = "DURATION", value_parser = long_duration_ms, add = ZeroIsAValue)]
     retention: Option<u64>,
+    /// How long dead jobs are kept, even those with a done step; 0 restores the default: 14d, and
+    /// those with a done or unknown step stay
+    #[arg(long, value_name = "DURATION", value_parser = long_duration_ms, add = ZeroIsAValue)]
+    dead_retention: Option<u64>,
     /// At most this many unfinished jobs; 0 means no limit
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     jobs_max: Option<u64>,
@@ -307,7 +332,7 @@ pub(crate) struct WorkArgs {
     )]
     concurrency: u16,
     /// How long a delivery lasts without a heartbeat
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = lease)]
     visibility: Option<Duration>,
     /// Stop a command that runs longer, with TERM, then KILL. This counts as a failed attempt; 0
     /// means no limit
@@ -373,7 +398,27 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
             show::<v1::SweepReply>(queue, || out!("purged {}", purged.count))
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
-        QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate, require_read } => {
+        QueueCommand::Cancel(args) => sweeps::cancel(&client, args).await,
+        QueueCommand::Continue { queue, rate } => {
+            let request = v1::RedriveRequest {
+                queue: queue.clone(),
+                rate,
+                steps_changed: true,
+                ..Default::default()
+            };
+            let total = redrive(&client, request).await?;
+            show::<v1::SweepReply>(queue, || out!("continued {}", total.count))
+        }
+        QueueCommand::Redrive {
+            queue,
+            jobs: ids,
+            contains,
+            group,
+            to,
+            rate,
+            require_read,
+            include_overtaken,
+        } => {
             let request = v1::RedriveRequest {
                 queue: queue.clone(),
                 ids,
@@ -382,15 +427,21 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                 to,
                 rate,
                 require_read,
+                include_overtaken,
                 ..Default::default()
             };
             let total = redrive(&client, request).await?;
             if let Some(count) = total.with_cleanup {
                 err!("note: jobs with a cleanup are final, and were skipped ({count})");
             }
-            show::<v1::SweepReply>(queue, || {
-                out!("redriven {}, skipped {}", total.count, total.skipped + total.with_cleanup())
-            })
+            if let Some(count) = total.overtaken {
+                err!(
+                    "note: jobs that a later job of their group has overtaken were skipped \
+                     ({count}). --include-overtaken runs them after it"
+                );
+            }
+            let skipped = total.skipped + total.with_cleanup() + total.overtaken();
+            show::<v1::SweepReply>(queue, || out!("redriven {}, skipped {skipped}", total.count))
         }
         QueueCommand::Retry { queue, contains, rate } => {
             // This retries only the jobs in backoff, but the user may have meant the dead ones.
@@ -400,7 +451,7 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                 err!(
                     "note: `{} queue redrive {}` retries the dead jobs ({dead})",
                     crate::connection::command_prefix(),
-                    crate::common::quoted(&queue)
+                    operands([&queue])
                 );
             }
 
@@ -454,14 +505,21 @@ async fn redrive(
 ) -> Result<v1::SweepReply, Failure> {
     let mut skipped = 0;
     let mut with_cleanup = 0;
+    let mut overtaken = 0;
     loop {
         let part = client.change(request.clone()).await?;
         request.before += part.count;
         skipped += part.skipped;
         with_cleanup += part.with_cleanup();
+        overtaken += part.overtaken();
         if part.next.is_empty() {
-            let with_cleanup = (with_cleanup > 0).then_some(with_cleanup);
-            let all = v1::SweepReply { count: request.before, skipped, with_cleanup, ..part };
+            let all = v1::SweepReply {
+                count: request.before,
+                skipped,
+                with_cleanup: (with_cleanup > 0).then_some(with_cleanup),
+                overtaken: (overtaken > 0).then_some(overtaken),
+                ..part
+            };
             replace_response(&all);
             return Ok(all);
         }
@@ -488,19 +546,25 @@ async fn purge(client: &Client, request: v1::PurgeRequest) -> Result<v1::SweepRe
     }
 }
 
-/// Adds the command that cancels a job, if a purge is refused because of its cleanup.
+/// Adds the commands that cancel jobs, if a purge is refused because of their cleanups or steps.
 pub(crate) fn with_cancel_hint(error: Error, purge: &v1::PurgeRequest) -> Failure {
-    let facts = error.problem().map(|problem| &problem.facts);
-    let facts = facts.filter(|facts| facts.contains_key("cleanup_queue"));
-    let Some(id) = facts.and_then(|facts| facts.get("name")).cloned() else { return error.into() };
+    let Some(facts) = error.problem().map(|problem| &problem.facts) else { return error.into() };
+    let forced = if facts.contains_key("cleanup_queue") {
+        "--force deletes without a cleanup"
+    } else if facts.contains_key("job") {
+        "--force deletes them, and the record of what they have done"
+    } else {
+        return error.into();
+    };
 
     let tenure = command_prefix();
+    let id = facts.get("name").cloned().unwrap_or_default();
     let mut hint = format!("`{tenure} job cancel {id}` cancels it");
     if purge.ids.is_empty() {
-        let queue = quoted(&purge.queue);
+        let queue = operands([&purge.queue]);
         hint += &format!(", and `{tenure} queue jobs {queue}` lists the others");
     }
-    Failure::from(error).hint(format!("{hint}. --force deletes without a cleanup"))
+    Failure::from(error).hint(format!("{hint}. {forced}"))
 }
 
 /// Explains why a purge has left jobs that wait to be delivered.
@@ -576,6 +640,12 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         ..args.job.job(args.payload)?
     };
 
+    let has_chosen_payload = args.replace || args.keep_first || args.unique;
+    if !job.merge_key.is_empty() && !job.payload_bytes.is_empty() && !has_chosen_payload {
+        let failure = Failure::usage("jobs with the same --merge-key keep only one payload");
+        return Err(failure.hint("add --replace for the newest, or --keep-first for the first"));
+    }
+
     let parent_job = std::env::var("TENURE_JOB").unwrap_or_default();
     let request =
         v1::EnqueueRequest { queue: args.queue, jobs: vec![job], parent_job, ..Default::default() };
@@ -595,6 +665,7 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
         max_attempts: args.max_attempts,
         backoff_first_ms: args.backoff,
         retention_ms: args.retention,
+        dead_retention_ms: args.dead_retention,
         jobs_max: args.jobs_max,
         in_flight: args.in_flight,
         tenant_in_flight: args.tenant_in_flight,
@@ -648,11 +719,10 @@ pub(crate) struct SchedulePutArgs {
     /// The queue for its jobs. `tenure queue work` runs a program for each of them
     queue: String,
     /// The payload of its jobs; `-` reads standard input
-    #[arg(default_value = "")]
-    payload: OsString,
+    payload: Option<OsString>,
     /// The time zone of the calendar, such as Europe/Berlin [default: UTC]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "ZONE")]
-    zone: String,
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<String>,
     /// Skip a tick that is later than this [default: after an outage, the last missed tick runs]
     #[arg(long, alias = "grace", value_name = "DURATION", value_parser = duration_ms)]
     max_late: Option<u64>,
@@ -664,6 +734,9 @@ pub(crate) struct SchedulePutArgs {
     merge_key: Option<String>,
     #[command(flatten)]
     job: JobArgs,
+    /// Drop the zone, the payload and the options of an existing schedule that are not repeated
+    #[arg(long)]
+    replace: bool,
     /// Only if the schedule does not exist (exit code 10)
     #[arg(long, conflicts_with = "if_revision")]
     if_absent: bool,
@@ -745,19 +818,23 @@ fn print_schedule(schedule: &v1::Schedule) {
 async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
     // In a crontab, the command follows the calendar, so users may put a program where the queue
     // belongs.
-    let queue = quoted(&args.queue);
+    let tenure = command_prefix();
     let is_path = ["./", "../", "~/"].iter().any(|start| args.queue.starts_with(start));
     if is_path || args.queue.starts_with('/') && Path::new(&args.queue).is_file() {
-        let name = quoted(&args.name);
-        let calendar = quoted(&args.calendar);
         let reason = format!(
             "`{}` looks like a program, but a schedule only adds jobs to a queue",
             args.queue
         );
         return Err(Failure::usage(reason).hint(format!(
-            "name a queue, and keep a worker running for it:\n  tenure schedule put {name} \
-             {calendar} {name}\n  tenure queue work {name} {queue}"
+            "name a queue, and keep a worker running for it:\n  {tenure} schedule put {}\n  \
+             {tenure} queue work {}",
+            operands([&args.name, &args.calendar, &args.name]),
+            operands([&args.name, &args.queue])
         )));
+    }
+
+    if !args.replace && !args.if_absent {
+        refuse_to_drop_settings(client, &args).await?;
     }
 
     let expect = if args.if_absent {
@@ -765,14 +842,15 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
     } else {
         args.if_revision.map(Fact::Revision)
     };
+    let zone = args.zone.unwrap_or_default();
     let request = v1::SchedulePutRequest {
         name: args.name.clone(),
         calendar: args.calendar,
-        time_zone: args.zone.clone(),
+        time_zone: zone.clone(),
         queue: args.queue.clone(),
         job: Some(v1::NewJob {
             merge_key: args.merge_key.unwrap_or_default(),
-            ..args.job.job(args.payload)?
+            ..args.job.job(args.payload.unwrap_or_default())?
         }),
         no_overlap: args.no_overlap,
         expect: expect.map(|fact| v1::ScheduleExpect { fact: Some(fact) }),
@@ -788,14 +866,67 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
             stored.revision
         );
         for at in &stored.next_unix_ms {
-            out!("next {}", format_in_zone(*at, &args.zone));
+            out!("next {}", format_in_zone(*at, &zone));
         }
         out!(
-            "its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} \
-             COMMAND",
-            args.queue
+            "its jobs go to the queue `{}`, which needs a worker: {tenure} queue work {} COMMAND",
+            args.queue,
+            operands([&args.queue])
         );
     })
+}
+
+/// Refuses a `put` that leaves out something that the schedule has. Its author may only have meant
+/// to change the calendar.
+async fn refuse_to_drop_settings(client: &Client, args: &SchedulePutArgs) -> Result<(), Failure> {
+    let request = v1::ScheduleGetRequest { name: args.name.clone(), ..Default::default() };
+    let Some(old) = optional(client.read(request).await)?.and_then(|reply| reply.schedule) else {
+        return Ok(());
+    };
+    let job = old.job.unwrap_or_default();
+    let new = &args.job;
+
+    let text = |name: &str, value: &str| (!value.is_empty()).then(|| flag(name, value));
+    let time = |name: &str, ms: u64| (ms > 0).then(|| format!("{name} {ms}ms"));
+    let payload = text_or_bytes(&job.payload, &job.payload_bytes);
+    let zone = if old.time_zone == "UTC" { "" } else { &old.time_zone };
+
+    // Each row says whether the command has a setting, and how it would keep the old one.
+    let has_merge = args.no_overlap || args.merge_key.is_some();
+    let settings = [
+        (
+            args.payload.is_some(),
+            (!payload.is_empty()).then(|| format!("the payload `{}`", preview(payload))),
+        ),
+        (args.zone.is_some(), text("--zone", zone)),
+        (args.max_late.is_some(), time("--max-late", old.grace_ms)),
+        (has_merge, old.no_overlap.then(|| "--no-overlap".to_owned())),
+        (has_merge || old.no_overlap, text("--merge-key", &job.merge_key)),
+        (new.delay.is_some(), time("--delay", job.delay_ms)),
+        (
+            new.priority.is_some(),
+            (job.priority != 0).then(|| format!("--priority {}", job.priority)),
+        ),
+        (!new.group.is_empty(), text("--group", &job.group)),
+        (!new.tenant.is_empty(), text("--tenant", &job.tenant)),
+        (new.max_attempts.is_some(), job.max_attempts.map(|max| format!("--max-attempts {max}"))),
+        (new.visibility.is_some(), time("--visibility", job.visibility_ms())),
+        (new.ttl.is_some(), time("--ttl", job.ttl_ms())),
+        (false, job.retention_ms.map(|_| "the retention of its jobs".to_owned())),
+    ];
+    let headers = job.headers.iter().map(|(name, value)| {
+        let is_given = new.headers.iter().any(|(given, _)| given == name);
+        (is_given, text("--header", &format!("{name}={value}")))
+    });
+
+    let left_out = settings.into_iter().chain(headers).filter(|(is_given, _)| !is_given);
+    let dropped: Vec<_> = left_out.filter_map(|(_, old)| old).collect();
+    if dropped.is_empty() {
+        return Ok(());
+    }
+    let reason = format!("schedule `{}` would lose {}", args.name, dropped.join(", "));
+    let hint = "repeat what it should keep, or add --replace to drop the rest";
+    Err(Failure::new(exit::CONFLICT, reason).hint(hint))
 }
 
 /// Formats a time in the zone of the schedule, or in UTC if this machine does not know the zone.

@@ -19,7 +19,10 @@ use tokio::time::timeout;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::lock::RELEASE_TIMEOUT;
 use crate::commands::pool;
-use crate::common::{BuilderExt as _, default_holder_name, duration, duration_ms, locked, quoted};
+use crate::common::{
+    BuilderExt as _, default_holder_name, duration, lease, lease_ms, locked, long_duration,
+    operands,
+};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::show;
@@ -65,7 +68,7 @@ pub(crate) struct ReserveArgs {
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     /// How long the key stays used after the confirmation [default: 7d]
-    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "key")]
+    #[arg(long, value_name = "DURATION", value_parser = long_duration, requires = "key")]
     key_retention: Option<Duration>,
     /// How long the hold lasts if it is not confirmed or extended
     #[arg(
@@ -73,7 +76,7 @@ pub(crate) struct ReserveArgs {
         alias = "hold",
         default_value = "60s",
         value_name = "DURATION",
-        value_parser = duration
+        value_parser = lease
     )]
     ttl: Duration,
     /// Wait at most this long for the units [default: do not wait]
@@ -104,7 +107,7 @@ enum ReserveCommand {
         #[command(flatten)]
         hold: HoldId,
         /// How long it lasts from now on
-        #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration_ms)]
+        #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = lease_ms)]
         ttl: u64,
     },
 }
@@ -229,7 +232,7 @@ fn reserve_failure(pool: &str, error: Error) -> Failure {
             format!(
                 "`{} pool create {} 100` creates one with 100 units",
                 command_prefix(),
-                quoted(pool)
+                operands([pool])
             )
         }
         _ => return error.into(),
@@ -239,8 +242,7 @@ fn reserve_failure(pool: &str, error: Error) -> Failure {
 
 /// The command that confirms a hold.
 fn confirm_command(pool: &str, id: u64, token: u64) -> String {
-    let end = if pool.starts_with('-') { " --" } else { "" };
-    format!("{} reserve confirm --token {token}{end} {} {id}", command_prefix(), quoted(pool))
+    format!("{} reserve confirm --token {token} {} {id}", command_prefix(), operands([pool]))
 }
 
 /// Runs the command. Afterwards, confirms or cancels the hold, depending on the exit code.

@@ -20,7 +20,7 @@ use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::lock::RELEASE_TIMEOUT;
 use crate::commands::watch::open_with_retries;
 use crate::common::{
-    BuilderExt as _, duration, hostname, one_of, parse_pair, print_deleted, quoted,
+    BuilderExt as _, duration, hostname, one_of, operands, parse_pair, print_deleted,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, exit_code_for};
@@ -366,9 +366,9 @@ fn service_failure(service: &str, error: Error) -> Failure {
         }
         Some(Code::Fenced) => {
             format!(
-                "`{} service get {} --all` shows the current registration",
+                "`{} service get --all {}` shows the current registration",
                 command_prefix(),
-                quoted(service)
+                operands([service])
             )
         }
         _ => return error.into(),

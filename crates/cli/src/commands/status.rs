@@ -266,6 +266,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
 
     out!("{}", summary_line(view));
     print_counts(view);
+    print_unfinished_work(view);
     print_releases(view, all, &members);
     print_backups(view);
     out!();
@@ -281,6 +282,20 @@ fn response_of<'a>(
 ) -> Option<&'a StatusGetReply> {
     responses(all)
         .find(|response| response.member_id == member.id && !is_other_cluster(response, view))
+}
+
+/// Prints the work that waits for a person. It does not affect the cluster's health.
+fn print_unfinished_work(view: &StatusGetReply) {
+    let kinds = [
+        (view.unknown_outcomes, "unknown outcome", "once list --state needs-reconcile"),
+        (view.dead_jobs, "dead job", "queue jobs --state dead"),
+        (view.stopped_jobs, "stopped job", "queue jobs --state needs-decision"),
+    ];
+    for (count, noun, command) in kinds.into_iter().filter(|(count, ..)| *count > 0) {
+        let plural = if count == 1 { "" } else { "s" };
+        let list = format!("{} {command}", command_prefix());
+        out!("{count} {noun}{plural} in all namespaces: `{list}` lists those of one");
+    }
 }
 
 /// Prints one line with the revision and the amount of data.

@@ -167,8 +167,8 @@ fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
             }
             _ => all.push(match name.strip_suffix("_ms") {
                 Some(name) => {
-                    let ms = value.as_str().and_then(|ms| ms.parse().ok()).unwrap_or(0);
-                    (name.replace('_', " "), format_duration_ms(ms))
+                    let ms = value.as_str().and_then(|ms| ms.parse().ok());
+                    (name.replace('_', " "), ms.map_or("not set".to_owned(), format_duration_ms))
                 }
                 None => (name.replace('_', " "), text(value)),
             }),

@@ -71,13 +71,11 @@ fn keys_and_values_are_bytes() {
         assert!(output.status.success(), "{}: {}", words[0].escape_ascii(), output.status);
         output.stdout
     };
-    for content in [&b"no line end"[..], b"two\nlines\n", b"\0\xff\x1b[2J", b""] {
+    for content in [&b"no line end"[..], b"two\nlines\n", b"\0\xff\x1b[2J", b"\xff\xfea\0", b""] {
         run(&[b"put", b"file", b"-"], content);
         assert_eq!(run(&[b"get", b"file"], b""), content);
-        run(
-            &[b"config", b"put", b"file", b"--media-type", b"application/octet-stream", b"-"],
-            content,
-        );
+        let binary = b"--media-type=application/octet-stream";
+        run(&[b"config", b"put", b"file", binary, b"--allow-empty", b"-"], content);
         assert_eq!(run(&[b"config", b"get", b"file"], b""), content);
     }
     run(&[b"put", b"hash/\xff", b"\xfe"], b"");

@@ -94,7 +94,7 @@ fn a_rollback_without_a_version_never_guesses() {
     ok(at, &["config", "rollback", "app"]);
     let repeated = tenure(at, &["config", "rollback", "app"]);
 
-    assert!(first.code == 10 && first.err.contains("delete app --if-version 1"), "{}", first.err);
+    assert!(first.code == 10 && first.err.contains("delete --if-version 1 app"), "{}", first.err);
     assert!(repeated.code == 10 && repeated.err.contains("withdrew version 2"), "{}", repeated.err);
     assert_eq!(ok(at, &["config", "get", "app"]), "good");
 }

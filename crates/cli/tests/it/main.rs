@@ -56,6 +56,7 @@ mod rust_worker;
 mod schedule;
 mod serve;
 mod service;
+mod slips;
 mod streams;
 mod stuck;
 mod supervise;
@@ -64,6 +65,7 @@ mod tour;
 mod transports;
 mod txn;
 #[cfg(debug_assertions)]
+mod unfinished;
 mod upgrade;
 mod verbs;
 mod znodes;

@@ -134,6 +134,22 @@ fn a_relay_waits_out_an_outage_and_its_pages_show_that() {
 }
 
 #[test]
+fn a_customers_key_stays_text_in_the_log() {
+    let server = Server::start(&[]);
+    let key = "'ref' || char(27) || '[2J' || char(10) || 'all rows were sent'";
+    let rows = format!(
+        "insert into tenure_outbox (queue, payload, job_key)
+        values ('mail', 'a', {key}), ('mail', 'b', {key});"
+    );
+    let url = create_outbox(server.directory.path(), &rows);
+
+    let relay = Process::start(tenure_at(&server.address).args(["relay", "--database", &url]));
+
+    relay.await_stderr(r"ref\u{1b}[2J\nall rows were sent");
+    assert!(!relay.stderr().contains('\x1b'));
+}
+
+#[test]
 fn a_relay_follows_an_sqlite_file_that_is_replaced() {
     let server = Server::start(&[]);
     let directory = server.directory.path();

@@ -116,8 +116,12 @@ async fn an_operator_can_decide_a_failure_and_supply_a_missing_value() {
 
     let server = start_with_job(5).await;
     let fail = "fail --body no --error-type CardError --error-code funds";
-    for (step, decision) in [("charge", fail), ("mail", "complete"), ("stock", "complete")] {
+    let decisions = [("charge", fail), ("mail", "complete"), ("stock", "complete")];
+    for (n, (step, decision)) in decisions.into_iter().enumerate() {
         let job = server.client().queue("q").receive().wait(LIMIT).await.unwrap().remove(0);
+        for (decided, _) in &decisions[..n] {
+            let _ = job.step(*decided).run_json(time_out).await;
+        }
         job.step(step).run_json(time_out).await.unwrap_err();
         assert!(matches!(job.ack().await, Err(Error::AttemptEnded)));
         job.nack(tenure_client::Snooze(Duration::ZERO)).await.unwrap();
@@ -474,8 +478,10 @@ async fn a_suspended_job_continues_by_the_test_kit_and_by_its_hints() {
 }
 
 #[tokio::test]
-async fn a_wait_during_an_unconfirmed_hold_makes_the_job_dead() {
-    for (confirms, state) in [(true, "done"), (false, "dead")] {
+async fn a_wait_after_a_reservation_outside_of_a_step_makes_the_job_dead() {
+    for (is_in_step, confirms, state) in
+        [(true, true, "done"), (false, true, "dead"), (false, false, "dead")]
+    {
         let server = start_with_job(5).await;
         run_command(&server, "tenure pool create seats 1").await;
         let client = server.client().clone();
@@ -484,9 +490,15 @@ async fn a_wait_during_an_unconfirmed_hold_makes_the_job_dead() {
         let handler = move |job: Arc<Delivery>| {
             let client = client.clone();
             async move {
-                let mut hold = client.reserve("seats", 1).await?;
-                if confirms {
-                    hold.confirm().await?;
+                let mut kept = None;
+                if is_in_step {
+                    let book = |_| async { Ok(client.reserve("seats", 1).await?.confirm().await?) };
+                    job.step("book").run_json(book).await?;
+                } else {
+                    let hold = kept.insert(client.reserve("seats", 1).await?);
+                    if confirms {
+                        hold.confirm().await?;
+                    }
                 }
                 job.wait("paid", THREE_DAYS).await.map(drop)
             }

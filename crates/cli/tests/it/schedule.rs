@@ -46,7 +46,7 @@ fn schedules_from_a_shell() {
     );
     assert_eq!(tenure(at, &[&nightly[..], &["--if-absent"]].concat()).code, 10);
     assert_eq!(tenure(at, &[&nightly[..], &["--if-revision", "1"]].concat()).code, 10);
-    let stored = json(at, &[&nightly[..], &["--if-revision", revision]].concat());
+    let stored = json(at, &[&nightly[..], &["--if-revision", revision, "--replace"]].concat());
     assert_eq!(stored["created"], false, "{stored}");
 
     let call = |name: &str| json(at, &["call", name, r#"{"name":"nightly"}"#]);
@@ -62,14 +62,14 @@ fn schedules_from_a_shell() {
     call("schedules:resume");
     assert_eq!(json(at, &["schedule", "list"])["schedules"][0]["enqueued"], "1");
 
-    let bad = tenure(at, &["schedule", "put", "nightly", "0 0 0 * *", "reports"]);
+    let bad = tenure(at, &["schedule", "put", "other", "0 0 0 * *", "reports"]);
     assert_eq!((bad.code, bad.out.as_str()), (64, ""), "{}", bad.err);
     assert!(
         bad.err.contains("field 3, the day of the month (1 to 31), is `0`: Number out of bounds"),
         "{}",
         bad.err
     );
-    let bad = tenure(at, &["schedule", "put", "nightly", "@daily", "reports", "--zone", "Berlin"]);
+    let bad = tenure(at, &["schedule", "put", "other", "@daily", "reports", "--zone", "Berlin"]);
     assert!(
         bad.code == 64 && bad.err.contains("`Berlin` is not the name of a time zone"),
         "{}",

@@ -475,6 +475,42 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
 }
 
 #[test]
+fn no_revocation_list_is_skipped() {
+    let authority = Authority::new("ours");
+    let (alice, bob) = (authority.client("alice", 2), authority.client("bob", 3));
+    let directory = authority.directory.path();
+    let [empty, revoking] = [&[][..], &[alice.serial]].map(|serials| authority.revoke(serials));
+    let ca = fs::read_to_string(&authority.ca).unwrap();
+    let flags = |bundle: &str, lists: &str| {
+        let mut flags = authority.server_cert(1).of_server().to_vec();
+        for (flag, content) in [("--trusted-ca-file", bundle), ("--client-crl-file", lists)] {
+            fs::write(directory.join(flag), content).unwrap();
+            flags.extend([flag.to_owned(), text(&directory.join(flag))]);
+        }
+        flags
+    };
+
+    let joined = flags(&ca, &format!("{}{revoking}", empty.trim_end()));
+    let (_, refusal) = refused_start(&directory.join("data"), &words(&[&joined]));
+    assert!(refusal.contains("must be alone on its line"), "{refusal}");
+
+    for (bundle, lists) in [
+        (format!("\u{feff}{ca}"), format!("\u{feff}{revoking}{empty}")),
+        (format!("{ca}{revoking}"), empty.clone()),
+    ] {
+        let server = Server::start(&words(&[&flags(&bundle, &lists)]));
+        let trusts = ["--cacert".to_owned(), text(&directory.join("--trusted-ca-file"))];
+        let put = |flags: &[String]| {
+            let put = [&words(&[&trusts, flags])[..], &["put", "k", "v"]].concat();
+            tenure(&format!("https://{}", server.address), &put)
+        };
+
+        assert_eq!(put(&bob.flags()).code, 0);
+        assert!(put(&alice.flags()).err.contains("was revoked"));
+    }
+}
+
+#[test]
 fn the_clusters_own_certificates_are_revoked_by_a_command() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth"]);
     let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));

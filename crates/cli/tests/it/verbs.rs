@@ -132,7 +132,7 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
         ("set counter x 1", "`tenure counter set x 1`"),
         ("schedule drop x -n team", "`tenure schedule delete x -n team`"),
         ("queue unpause x", "`tenure queue resume x`"),
-        ("queue cancel 5-0", "`tenure job --help`"),
+        ("queue job 5-0", "`tenure job --help`"),
         ("sequence delete x", "only moves forward"),
         ("cancel x", "job, reserve"),
         ("call locks:delete", "`tenure call` lists them"),

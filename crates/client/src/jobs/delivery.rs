@@ -18,12 +18,12 @@ use tenure_wire::tenure::v1;
 
 use crate::jobs::attempt::JobAttempt;
 use crate::jobs::job_failure::{JobAction, JobFailure};
-use crate::jobs::step::shell_word;
 use crate::jobs::worker::ErrorHook;
 use crate::leases::job_lease::JobLease;
 use crate::once::scope::{Abandonment, RunGuard, Scope};
 use crate::transport::client::Client;
 use crate::transport::clock::{BootTime, millis};
+use crate::transport::commands::command_line;
 use crate::transport::error::Error;
 
 const PROGRESS_BYTES_MAX: usize = 16 << 10;
@@ -347,8 +347,9 @@ impl Delivery {
         let (id, queue) = (self.id(), self.queue());
         let error = Error::Invalid(format!(
             "job {id} is dead: its handler has returned without reading a value that it had waited \
-             for. Correct the handler and run `tenure queue redrive {}`, or see `tenure job get {id}`",
-            shell_word(queue)
+             for. Correct the handler and run `{}`, or see `{}`",
+            command_line(&self.client, "queue redrive", &[queue], ""),
+            command_line(&self.client, "job get", &[id], "")
         ));
         tracing::error!(queue, job = id, key = self.key(), %error, "a job has failed");
         self.call_error_hook(&error);

@@ -164,16 +164,21 @@ impl JobHandle {
         value: impl Into<String>,
     ) -> Result<SendOutcome, Error> {
         let v1::JobGetRequest { id, queue, key, .. } = self.name.clone();
+        let name = name.into();
         let request = v1::JobSendRequest {
-            id,
-            queue,
-            key,
-            name: name.into(),
+            id: id.clone(),
+            queue: queue.clone(),
+            key: key.clone(),
+            name: name.clone(),
             value: value.into(),
             ..Default::default()
         };
 
-        match &*self.client.change(request).await?.outcome {
+        let outcome = self.client.change(request).await?.outcome;
+        if ["conflict", "too-late"].contains(&&*outcome) {
+            tracing::warn!(job = id, queue, key, name, outcome, "a value for a job was dropped");
+        }
+        match &*outcome {
             "stored" => Ok(SendOutcome::Stored),
             "repeat" => Ok(SendOutcome::Repeat),
             "conflict" => Ok(SendOutcome::Conflict),
@@ -292,6 +297,7 @@ fn describe_unfinished(job: &v1::Job) -> String {
     match &*job.state {
         "waiting" => format!("it waits for `{names}`"),
         "sleeping" => format!("it sleeps in `{names}`"),
+        "needs-decision" if job.reason_code() == "steps-changed" => job.reason.clone(),
         "needs-decision" => format!("its step `{names}` needs a decision"),
         "snoozed" => "it is snoozed".to_owned(),
         "backoff" => format!("it waits for a retry after: {}", last_error(job)),

@@ -201,6 +201,13 @@ impl JobFailure {
         })
     }
 
+    /// Whether the server has stopped the job, because its handler has not replayed a done step.
+    pub(crate) fn is_step_change(&self) -> bool {
+        let causes = self.error.as_deref().into_iter().flat_map(|error| chain(error));
+        let mut problems = causes.filter_map(|cause| cause.downcast_ref::<Error>()?.problem());
+        problems.any(|problem| problem.facts.contains_key("unreplayed"))
+    }
+
     /// Whether the job waits without using an attempt.
     pub(crate) fn is_release(&self) -> bool {
         matches!(

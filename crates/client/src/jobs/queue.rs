@@ -14,7 +14,7 @@ use tenure_wire::tenure::v1;
 use crate::jobs::delivery::Delivery;
 use crate::jobs::job_failure::JobFailure;
 use crate::once::key::check_once_key;
-use crate::once::scope::{note_keyed_call, parent_job};
+use crate::once::scope::{note_keyed_call, note_keyless_call, parent_job};
 use crate::transport::abandoned::finish_if_dropped;
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
@@ -70,6 +70,7 @@ impl Queue {
     /// # Errors
     /// MISMATCH if its key was used for another payload, DUPLICATE or IN_FLIGHT, depending on
     /// `on_duplicate` of the job, QUOTA, TOO_LARGE, and the errors of every change.
+    /// [`Error::Invalid`] for a merge key with a payload, but without `on_duplicate`.
     pub async fn enqueue(&self, job: impl Into<NewJob>) -> Result<v1::EnqueuedJob, Error> {
         self.enqueue_all([job.into()]).await?.pop().ok_or_else(|| wrong_response_type("enqueue"))
     }
@@ -82,7 +83,8 @@ impl Queue {
         &self,
         jobs: impl IntoIterator<Item = NewJob>,
     ) -> Result<Vec<v1::EnqueuedJob>, Error> {
-        let mut jobs: Vec<_> = jobs.into_iter().map(NewJob::into_wire).collect();
+        let jobs = jobs.into_iter().map(|job| job.check_merge().map(|()| job.into_wire()));
+        let mut jobs = jobs.collect::<Result<Vec<_>, _>>()?;
         for job in &jobs {
             if !job.key.is_empty() || job.key_retention_ms.is_some() {
                 check_once_key(&job.key)?;
@@ -144,7 +146,7 @@ impl Queue {
 
 /// A job to enqueue. Text and bytes can be used as jobs without options.
 #[derive(Clone, Debug)]
-pub struct NewJob(pub v1::NewJob);
+pub struct NewJob(pub v1::NewJob, Option<v1::OnDuplicate>);
 
 impl<T: Into<Vec<u8>>> From<T> for NewJob {
     fn from(payload: T) -> Self {
@@ -181,14 +183,18 @@ setters! { impl NewJob;
     fn key_retention(it, retention: Duration) { it.0.key_retention_ms = Some(millis(retention)) }
 
     /// Merges requests for work that recurs, such as rebuilding an index: no second job with this
-    /// merge key is added until the first has started.
+    /// merge key is added until the first has started. A job with a payload also needs
+    /// [`NewJob::on_duplicate`], to say which payload wins.
     fn merge_key(it, key: impl Into<String>) { it.0.merge_key = key.into() }
 
     /// How long the merge key stays taken: by default, until the job has started.
     fn merge_until(it, scope: v1::MergeScope) { it.0.merge_scope = scope.into() }
 
     /// What happens if the key or the merge key is taken. By default, the existing job is returned.
-    fn on_duplicate(it, action: v1::OnDuplicate) { it.0.on_duplicate = action.into() }
+    fn on_duplicate(it, action: v1::OnDuplicate) {
+        it.0.on_duplicate = action.into();
+        it.1 = Some(action);
+    }
 
     /// The customer that the job belongs to, at most 512 bytes. Tenants are served round robin.
     fn tenant(it, tenant: impl Into<String>) { it.0.tenant = tenant.into() }
@@ -217,13 +223,31 @@ impl NewJob {
     /// A job with this payload, at most 256 KiB.
     #[must_use]
     pub fn new(payload: impl Into<Vec<u8>>) -> Self {
-        Self(v1::NewJob { payload_bytes: payload.into().into(), ..Default::default() })
+        Self(v1::NewJob { payload_bytes: payload.into().into(), ..Default::default() }, None)
             .merge_until(v1::MergeScope::UntilStarted)
+    }
+
+    /// Refuses a merge that would drop a payload without the caller's knowledge.
+    pub(crate) fn check_merge(&self) -> Result<(), Error> {
+        let Self(job, chosen) = self;
+        let has_payload = !job.payload.is_empty() || !job.payload_bytes.is_empty();
+        let has_chosen = chosen.is_some() || job.on_duplicate() != v1::OnDuplicate::default();
+        if job.merge_key.is_empty() || !has_payload || has_chosen {
+            return Ok(());
+        }
+        Err(Error::Invalid(
+            "jobs with the same `merge_key` keep only one payload, so say which: \
+             `.on_duplicate(OnDuplicate::ReplacePayload)` for the newest, or \
+             `.on_duplicate(OnDuplicate::ReturnExisting)` for the first"
+                .to_owned(),
+        ))
     }
 
     /// The job as it is enqueued now.
     pub(crate) fn into_wire(self) -> v1::NewJob {
-        if !self.0.key.is_empty() {
+        if self.0.key.is_empty() {
+            note_keyless_call("an `enqueue`");
+        } else {
             note_keyed_call("`enqueue` with a key");
         }
         self.0

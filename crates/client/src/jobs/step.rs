@@ -17,6 +17,7 @@ use crate::once::idempotent::{
     Attempt, Failure, Idempotent, RunError, Settlement, StoredResult, UnknownOutcome,
 };
 use crate::once::scope::Scope;
+use crate::transport::commands::{command_line, flag};
 use crate::transport::error::Error;
 
 /// The error that ends an attempt between two steps, without counting it.
@@ -26,7 +27,9 @@ pub(crate) struct Handover;
 
 impl Delivery {
     /// Returns the step with this name, of 1 to 128 bytes without a comma. A job can have 100. They
-    /// are found by name, so a new release of the handler may add or reorder them.
+    /// are found by name, so keep a step's name while its jobs run. A job stops and is reported if
+    /// a new step is about to begin although the handler has not replayed a done one. Mark a step
+    /// that you add before others as [inserted](JobStep::inserted).
     ///
     /// **Steps run one at a time.** Await each in the handler's own task, and not inside another
     /// step or a `once`, or the job is dead. That includes `join!` and `select!`, although the
@@ -102,11 +105,14 @@ impl Delivery {
                 .into();
         }
         format!(
-            "to run the step again under a new effect key, use `tenure once delete {}`, and then \
-             `tenure job retry {}`",
-            shell_word(&self.step_key(step)),
-            self.id()
+            "to run the step again under a new effect key, use `{}`, and then `{}`",
+            command_line(&self.client, "once delete", &[&self.step_key(step)], ""),
+            self.retry_command()
         )
+    }
+
+    fn retry_command(&self) -> String {
+        command_line(&self.client, "job retry", &[self.id()], "")
     }
 
     fn step_key(&self, name: &str) -> String {
@@ -128,6 +134,14 @@ impl JobStep<'_> {
     #[must_use]
     pub fn on_unknown(self, on_unknown: OnUnknown) -> Self {
         Self { records: self.records.on_unknown(on_unknown), ..self }
+    }
+
+    /// Marks a step that a deployment has added before existing ones. It may then begin before
+    /// those are replayed, and stops no job if a rollback removes it.
+    #[must_use]
+    pub fn inserted(mut self) -> Self {
+        self.records.request.inserted = true;
+        self
     }
 
     /// See [`Idempotent::fails_with`].
@@ -167,7 +181,8 @@ impl JobStep<'_> {
     /// - The work has failed. The job is retried.
     /// - The call is wrong, for example because this attempt has used the name, or the job has 100
     ///   steps. The job is dead.
-    /// - The step still runs elsewhere, or needs a decision. The job waits, and uses no attempt.
+    /// - The step still runs elsewhere, or needs a decision, or the handler has not replayed a done
+    ///   step. The job waits, and uses no attempt.
     /// - The worker is [stopping](crate::Work::grace), and hands the job over. That uses no
     ///   attempt.
     /// - The value cannot be stored. The job is dead until an operator supplies it.
@@ -327,23 +342,18 @@ impl JobStep<'_> {
         let mut failure = JobFailure::retry(RunError::AttemptEnded(error.clone())).classified();
         if matches!(**error, RunError::Decode(_)) {
             failure = failure.with_hint(format!(
-                "change the step's type, and continue with `tenure job retry {}`",
-                self.job.id()
+                "change the step's type, and continue with `{}`",
+                self.job.retry_command()
             ));
         } else if failure.action == JobAction::Mistake && !error.is_mistake() {
             // The step has run, but its result is not available.
+            let decision = format!("{} complete --body VALUE", flag("--step", &self.name));
             failure = failure.with_hint(format!(
-                "supply it with `tenure job reconcile {id} --step {} complete --body VALUE`, \
-                 and continue with `tenure job retry {id}`",
-                shell_word(&self.name),
-                id = self.job.id()
+                "supply it with `{}`, and continue with `{}`",
+                command_line(&self.job.client, "job reconcile", &[self.job.id()], &decision),
+                self.job.retry_command()
             ));
         }
         failure
     }
-}
-
-pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "@-_./:=".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

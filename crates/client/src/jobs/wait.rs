@@ -52,6 +52,8 @@ impl Delivery {
     /// - in a spawned task, or inside or beside a step, a `once` or another wait
     /// - while the handler holds a lock or an unconfirmed reservation
     /// - after a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
+    /// - after any other `enqueue`, or a change of a pool, a counter or a sequence, outside of a
+    ///   step, unless an earlier attempt has begun this wait
     pub async fn wait(&self, name: &str, timeout: Duration) -> Result<Option<String>, RunError> {
         self.run_wait(self.wait_request(name, timeout), Ok).await
     }
@@ -93,7 +95,7 @@ impl Delivery {
 
     async fn run_wait<T>(
         &self,
-        request: v1::JobWaitRequest,
+        mut request: v1::JobWaitRequest,
         decode: impl FnOnce(String) -> Result<T, RunError>,
     ) -> Result<Option<T>, RunError> {
         let name = request.name.clone();
@@ -103,6 +105,10 @@ impl Delivery {
             if let Some(mistake) = self.attempt.unfinished_business() {
                 return Err(refuse(mistake).into());
             }
+
+            // A job that already waits has repeated that call by now, and may as well finish.
+            let keyless_call = self.attempt.scope().keyless_call();
+            request.resume_only = keyless_call.is_some();
 
             // Another branch may act while the request is under way.
             let reply = self.client.change(request).await?;
@@ -114,6 +120,12 @@ impl Delivery {
             match &*reply.state {
                 "received" => decode(reply.value).map(Some),
                 "timed-out" | "elapsed" => Ok(None),
+                "not-begun" => Err(refuse(format!(
+                    "follows {} outside of a step: the handler restarts after every wait, and \
+                     would repeat the call. Move the call into a step",
+                    keyless_call.unwrap_or_default()
+                ))
+                .into()),
                 _ => Err(RunError::Work(Suspension(name.clone()).into())),
             }
         });

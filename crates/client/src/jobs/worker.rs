@@ -578,6 +578,9 @@ fn report(failed: &JobFailure, job: &Delivery) {
     let key = job.key();
     if failed.is_release() {
         let reason = failed.reason();
+        if failed.is_step_change() {
+            return tracing::warn!(queue, job = id, key, %reason, "a job is stopped");
+        }
         return tracing::info!(queue, job = id, key, %reason, "a job is postponed");
     }
 

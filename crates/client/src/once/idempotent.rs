@@ -549,6 +549,10 @@ setters! { impl Idempotent;
     /// work that may be done twice.
     fn on_unknown(it, on_unknown: OnUnknown) { it.request.on_unknown = on_unknown.into() }
 
+    /// Says that the keys are those of a webhook's events, which their provider keeps. With
+    /// [`OnUnknown::Retry`], any other attempt is reported if nobody repeats it within 15 minutes.
+    fn webhook(it, is_webhook: bool) { it.request.webhook = is_webhook }
+
     /// Changes the scope.
     fn scope(it, scope: impl Into<String>) { it.request.scope = scope.into() }
 }

@@ -10,7 +10,7 @@
 //!   or `once` is in progress inside it, because dropping it would drop those too.
 //!
 //! A handler's scope also knows what would not survive a suspension: its locks, its holds, and its
-//! keyed calls outside of steps.
+//! calls outside of steps.
 //!
 //! A scope is the context of its calls (`transport/context.rs`).
 
@@ -55,6 +55,10 @@ const LEASE_CALLS: [&str; 14] = [
     "Sessions/End",
 ];
 
+pub(crate) const COUNTER_CHANGE: &str = "a change of a counter";
+pub(crate) const NEXT_NUMBER: &str = "`next` of a sequence";
+pub(crate) const CONFIRMATION: &str = "a confirmed reservation";
+
 tokio::task_local! {
     static ABANDONMENT: Abandonment;
     /// Set during a whole step, which includes its `settle` function.
@@ -80,6 +84,8 @@ pub(crate) struct Scope {
     locks: Mutex<Vec<Weak<dyn HeldLock>>>,
     /// Describes the first call with an idempotency key outside of a step.
     keyed_call: OnceLock<&'static str>,
+    /// Describes the first call outside of a step that has its effect again each time.
+    keyless_call: OnceLock<&'static str>,
 }
 
 #[derive(Debug)]
@@ -109,6 +115,7 @@ impl Scope {
             open_holds: Arc::default(),
             locks: Mutex::default(),
             keyed_call: OnceLock::new(),
+            keyless_call: OnceLock::new(),
         })
     }
 
@@ -226,13 +233,27 @@ pub fn as_begun_work<F: Future>(
 
 /// Notes a call with an idempotency key. Outside of a step, a restarted handler would repeat it.
 pub(crate) fn note_keyed_call(description: &'static str) {
-    let is_in_step = IN_STEP.try_with(|()| ()).is_ok();
-    if let Some(scope) = Scope::current().filter(|_| !is_in_step) {
+    if let Some(scope) = scope_outside_of_steps() {
         scope.root().keyed_call.get_or_init(|| description);
     }
 }
 
+/// Notes a change without a key. Outside of a step, a restarted handler would make it again.
+pub(crate) fn note_keyless_call(description: &'static str) {
+    if let Some(scope) = scope_outside_of_steps() {
+        scope.root().keyless_call.get_or_init(|| description);
+    }
+}
+
+fn scope_outside_of_steps() -> Option<Arc<Scope>> {
+    Scope::current().filter(|_| IN_STEP.try_with(|()| ()).is_err())
+}
+
 impl Scope {
+    pub(crate) fn keyless_call(&self) -> Option<&'static str> {
+        self.root().keyless_call.get().copied()
+    }
+
     pub(crate) fn keyed_call(&self) -> Option<&'static str> {
         self.root().keyed_call.get().copied()
     }
@@ -256,6 +277,16 @@ impl Scope {
 
 impl CallContext for Scope {
     fn check_change(&self, path: &str) -> Result<(), Error> {
+        match path {
+            v1::CounterAddRequest::PATH | v1::CounterSetRequest::PATH => {
+                note_keyless_call(COUNTER_CHANGE);
+            }
+            v1::SequenceNextRequest::PATH => note_keyless_call(NEXT_NUMBER),
+            v1::PoolRestockRequest::PATH => note_keyless_call("`restock`"),
+            v1::ReservationConfirmRequest::PATH => note_keyless_call(CONFIRMATION),
+            _ => {}
+        }
+
         let is_lease_call = || LEASE_CALLS.contains(&path.trim_start_matches("/tenure.v1."));
         match self.check() {
             Err(ended) if !is_lease_call() => Err(ended),

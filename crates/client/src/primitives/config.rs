@@ -26,9 +26,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::primitives::file::NewFile;
 use crate::primitives::follower::{
-    Follower, FollowerState, Reader, Source, Update, command_line, follow, is_outage,
+    Follower, FollowerState, Reader, Source, Update, follow, is_outage,
 };
 use crate::transport::client::{Client, wrong_response_type};
+use crate::transport::commands::command_line;
 use crate::transport::declare::{either, mirror, setters};
 use crate::transport::error::{Code, Error, Problem};
 use crate::transport::stream::ResumableStream;
@@ -88,7 +89,7 @@ impl Client {
     ) -> Result<Option<ConfigVersion>, Error> {
         let reply = self.read(v1::ConfigGetRequest { key: key.into(), ..Default::default() }).await;
         match reply {
-            Err(error) if is_missing_key(&error) => Ok(None),
+            Err(error) if error.is_absent() => Ok(None),
             reply => Ok(reply?.version.map(ConfigVersion::from)),
         }
     }
@@ -492,7 +493,8 @@ impl<T: Send + Sync + 'static> Setting<T> {
             _ => "rollback",
         };
 
-        let command = command_line(&self.client, &["config", verb, key, "--if-version", &number]);
+        let condition = format!("--if-version {number}");
+        let command = command_line(&self.client, &format!("config {verb}"), &[key], &condition);
         Error::Invalid(format!(
             "version {number} of setting `{key}` is refused: {reason}. Withdraw it with `{command}`"
         ))
@@ -516,7 +518,7 @@ impl<T: Send + Sync + 'static> Source for Setting<T> {
 
     async fn read(&self, reader: Reader<'_>) -> Result<Published, Error> {
         let version = match reader.read(self.request.clone()).await {
-            Err(error) if is_missing_key(&error) => return Ok(Published::Nothing),
+            Err(error) if error.is_absent() => return Ok(Published::Nothing),
             reply => reply?.version.ok_or_else(|| wrong_response_type("get config"))?,
         };
         Ok(Published::Version(version.into()))
@@ -557,12 +559,6 @@ impl<T: Send + Sync + 'static> Source for Setting<T> {
         self.newest = Some(published);
         update
     }
-}
-
-/// A missing namespace has the same code as a missing key, but is a mistake in the program's setup.
-fn is_missing_key(error: &Error) -> bool {
-    let problem = error.problem().filter(|problem| problem.code == Code::NotFound);
-    problem.is_some_and(|problem| !problem.facts.contains_key("namespace"))
 }
 
 fn missing_key(key: &str) -> Error {

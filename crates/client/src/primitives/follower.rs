@@ -350,26 +350,6 @@ pub(crate) fn is_outage(error: &Error) -> bool {
     error.retryable() || matches!(error.code(), Some(Code::NoQuorum | Code::RateLimited))
 }
 
-/// A command line for a hint, with the client's namespace.
-pub(crate) fn command_line(client: &Client, words: &[&str]) -> String {
-    let mut words = [&["tenure"], words].concat();
-    if !client.namespace().is_empty() {
-        words.extend(["--namespace", client.namespace()]);
-    }
-    words.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
-}
-
-/// Quotes a string for a shell, in commands that people copy.
-#[must_use]
-pub fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
 // ---- Leaders ----
 
 /// The leader of an election.

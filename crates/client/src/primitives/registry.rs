@@ -23,10 +23,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::session::Session;
 use crate::primitives::follower::{
-    Follower, FollowerState, ReadMode, Reader, Source, Update, command_line, follow, is_outage,
+    Follower, FollowerState, ReadMode, Reader, Source, Update, follow, is_outage,
 };
 use crate::transport::client::{Client, RETRY_MAX, hides_earlier_tries};
 use crate::transport::clock::{BootTime, millis};
+use crate::transport::commands::command_line;
 use crate::transport::declare::{FromWire, awaitable, mirror, setters};
 use crate::transport::error::{Code, Error, Outcome};
 use crate::transport::renewal_thread::{Renewable, release_in_background, spawn_keep_alive};
@@ -637,8 +638,7 @@ impl RegistrationCore {
 
         let v1::ServiceRegisterRequest { service, instance, .. } = &self.request;
         if is_drained {
-            let undo =
-                command_line(&self.client, &["service", "drain", service, instance, "--undo"]);
+            let undo = command_line(&self.client, "service drain", &[service, instance], "--undo");
             tracing::warn!("{self} is drained, so it gets no callers. Undo that with `{undo}`");
         } else {
             tracing::info!("{self} gets callers again");

@@ -22,6 +22,9 @@ use crate::jobs::delivery::Delivery;
 use crate::jobs::queue::NewJob;
 use crate::once::idempotent::{Attempt, Idempotent, StoredResult};
 use crate::once::key::check_once_key;
+use crate::once::scope::{
+    CONFIRMATION, COUNTER_CHANGE, NEXT_NUMBER, note_keyless_call, parent_job,
+};
 use crate::primitives::kv::LockProof;
 use crate::primitives::reservation::{Reservation, Reserve};
 use crate::transport::client::Client;
@@ -65,7 +68,7 @@ impl Client {
     /// ```
     #[must_use = "nothing happens before .await"]
     pub fn transaction(&self) -> Transaction<'_> {
-        Transaction { client: self, request: v1::TxnRunRequest::default() }
+        Transaction { client: self, request: v1::TxnRunRequest::default(), mistake: None }
     }
 }
 
@@ -215,11 +218,19 @@ impl Check {
 #[derive(Clone, Debug)]
 pub struct Step {
     wire: Op,
+    /// Why the transaction of this step is refused.
+    mistake: Option<Error>,
 }
 
 impl From<Op> for Step {
     fn from(wire: Op) -> Self {
-        Self { wire }
+        match &wire {
+            Op::CounterAdd(_) | Op::CounterSet(_) => note_keyless_call(COUNTER_CHANGE),
+            Op::SequenceNext(_) => note_keyless_call(NEXT_NUMBER),
+            Op::ReservationConfirm(_) => note_keyless_call(CONFIRMATION),
+            _ => {}
+        }
+        Self { wire, mistake: None }
     }
 }
 
@@ -265,9 +276,10 @@ impl Step {
         key: &str,
         steps: impl IntoIterator<Item = S>,
     ) -> Self {
-        let ops = steps.into_iter().map(|step| step.into().into_wire()).collect();
-        Op::Once(v1::TxnOnce { record: Some(records.once(key, StoredResult::default())), ops })
-            .into()
+        let mut mistake = None;
+        let ops = steps.into_iter().map(|step| step.into().into_wire(&mut mistake)).collect();
+        let record = Some(records.once(key, StoredResult::default()));
+        Self { wire: Op::Once(v1::TxnOnce { record, ops }), mistake }
     }
 
     /// Adds to a counter.
@@ -291,16 +303,18 @@ impl Step {
     /// Adds a job to a queue.
     #[must_use]
     pub fn enqueue(queue: impl Into<String>, job: impl Into<NewJob>) -> Self {
-        let mut jobs = vec![job.into().into_wire()];
+        let job = job.into();
+        let mistake = job.check_merge().err();
+
+        let mut jobs = vec![job.into_wire()];
         crate::transport::trace::propagate(&mut jobs[0]);
-        let parent_job = crate::once::scope::parent_job();
-        Op::JobEnqueue(v1::EnqueueRequest {
+        let request = v1::EnqueueRequest {
             queue: queue.into(),
             jobs,
-            parent_job,
+            parent_job: parent_job(),
             ..Default::default()
-        })
-        .into()
+        };
+        Self { wire: Op::JobEnqueue(request), mistake }
     }
 
     /// Acknowledges a job. If the delivery is not the newest one, the whole transaction is refused.
@@ -328,7 +342,8 @@ impl Step {
         Op::ReservationConfirm(hold.confirmation()).into()
     }
 
-    fn into_wire(self) -> v1::TxnOp {
+    fn into_wire(self, first_mistake: &mut Option<Error>) -> v1::TxnOp {
+        *first_mistake = first_mistake.take().or(self.mistake);
         v1::TxnOp { op: Some(self.wire) }
     }
 }
@@ -338,6 +353,7 @@ impl Step {
 pub struct Transaction<'a> {
     client: &'a Client,
     request: v1::TxnRunRequest,
+    mistake: Option<Error>,
 }
 
 setters! { impl Transaction<'_>;
@@ -349,14 +365,21 @@ setters! { impl Transaction<'_>;
     fn when(it, check: impl Into<Check>) { it.request.compares.push(check.into().wire) }
 
     /// Adds a step that runs if all conditions are met.
-    fn then(it, step: impl Into<Step>) { it.request.then.push(step.into().into_wire()) }
+    fn then(it, step: impl Into<Step>) {
+        it.request.then.push(step.into().into_wire(&mut it.mistake));
+    }
 
     /// Adds a step that runs if a condition is not met.
-    fn otherwise(it, step: impl Into<Step>) { it.request.otherwise.push(step.into().into_wire()) }
+    fn otherwise(it, step: impl Into<Step>) {
+        it.request.otherwise.push(step.into().into_wire(&mut it.mistake));
+    }
 }
 
 impl Transaction<'_> {
     async fn run(self) -> Result<v1::TxnRunReply, Error> {
+        if let Some(mistake) = self.mistake {
+            return Err(mistake);
+        }
         for step in self.request.then.iter().chain(&self.request.otherwise) {
             if let Some(Op::Once(v1::TxnOnce { record: Some(record), .. })) = &step.op {
                 check_once_key(&record.key)?;

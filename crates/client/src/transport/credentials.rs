@@ -48,7 +48,7 @@ impl Password {
         match self {
             Self::Text(text) => Ok(text.clone()),
             Self::File(path) => {
-                let text = std::fs::read_to_string(path);
+                let text = tenure_text::read(path);
                 let text = text.map_err(|error| {
                     Error::Invalid(format!("password file {}: {error}", path.display()))
                 })?;

@@ -71,6 +71,14 @@ pub enum Outcome {
 }
 
 impl Error {
+    /// Whether the object of the call does not exist. An unknown namespace has the same code,
+    /// [`Code::NotFound`], but says nothing about the object.
+    #[must_use]
+    pub fn is_absent(&self) -> bool {
+        let problem = self.problem().filter(|problem| problem.code == Code::NotFound);
+        problem.is_some_and(|problem| !problem.facts.contains_key("namespace"))
+    }
+
     /// A short name with few possible values, for the `error.type` of a span.
     pub(crate) fn kind_name(&self) -> &'static str {
         match self {
@@ -237,10 +245,10 @@ pub(crate) fn problem_of(status: &tonic::Status) -> Option<Problem> {
     v1::Error::decode(ours.value.as_slice()).ok().map(Problem::from)
 }
 
-/// Converts a read's `NOT_FOUND` refusal into `None`.
+/// Converts a read's refusal into `None` if its object does not exist.
 pub(crate) fn not_found_as_none<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
     match read {
-        Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
+        Err(error) if error.is_absent() => Ok(None),
         other => other,
     }
 }

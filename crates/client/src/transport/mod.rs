@@ -5,6 +5,7 @@
 pub(crate) mod abandoned;
 pub(crate) mod client;
 pub(crate) mod clock;
+pub(crate) mod commands;
 pub(crate) mod context;
 pub(crate) mod credentials;
 pub(crate) mod declare;

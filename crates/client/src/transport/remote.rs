@@ -26,7 +26,6 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::crypto::{
     CryptoProvider, verify_tls12_signature, verify_tls13_signature,
 };
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
     AlertDescription as Alert, CertificateError, ClientConfig, DigitallySignedStruct,
@@ -452,29 +451,30 @@ impl AsyncWrite for ErrorRecordingStream {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))
+    tenure_text::read_bytes(file).map_err(|error| format!("{}: {error}", file.display()))
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(file)?).collect();
-    match found {
+    match tenure_text::pem(&read(file)?) {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(format!("{} contains no PEM certificate", file.display())),
-        Err(error) => Err(format!("{} contains no PEM certificate: {error}", file.display())),
+        Err(reason) => Err(format!("{} is not valid PEM: {reason}", file.display())),
     }
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let pem = read(file)?;
     let file = file.display();
-    if pem.windows(9).any(|word| word == b"ENCRYPTED") {
+    if tenure_text::decode_lossy(&pem).contains("ENCRYPTED") {
         return Err(format!(
             "the private key in {file} is encrypted: decrypt it with `openssl pkey -in {file} -out \
              NEW.key`"
         ));
     }
-    PrivateKeyDer::from_pem_slice(&pem)
-        .map_err(|error| format!("{file} contains no PEM private key: {error}"))
+
+    let keys =
+        tenure_text::pem(&pem).map_err(|reason| format!("{file} is not valid PEM: {reason}"));
+    keys?.into_iter().next().ok_or_else(|| format!("{file} contains no PEM private key"))
 }
 
 fn roots(file: &Path) -> Result<RootCertStore, String> {

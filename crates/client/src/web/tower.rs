@@ -204,10 +204,9 @@ impl IdempotencyLayer {
         client: &Client,
         event_id: impl Fn(&Parts, &Bytes) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        let layer = Self {
-            event_id: Some(Arc::new(event_id)),
-            ..Self::new(client, |_| Some("webhook".to_owned()))
-        };
+        let layer = Self::new(client, |_| Some("webhook".to_owned()));
+        let records = layer.records.clone().webhook(true);
+        let layer = Self { event_id: Some(Arc::new(event_id)), records, ..layer };
         layer.status_policy(success_only).on_unknown(OnUnknown::Retry).protect_logins(true)
     }
 

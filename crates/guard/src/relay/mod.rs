@@ -41,6 +41,13 @@ use self::table::{DatabaseTime, PAGE_ROWS, Table};
 use crate::dialect::Dialect;
 use crate::{Pack, tx};
 
+/// Logs one line. Queues, keys and errors may hold a customer's text, so it is escaped.
+macro_rules! log {
+    ($($argument:tt)*) => {
+        eprintln!("{}", tenure_client::escaped(&format!($($argument)*), &[]))
+    };
+}
+
 /// How often an idle relay checks the outbox.
 const IDLE_PAUSE: Duration = Duration::from_millis(200);
 /// The pause before the relay tries again after an error, for one queue or for all.
@@ -284,8 +291,8 @@ impl<DB: Dialect> Relay<DB> {
         }
 
         match &problem {
-            Some(problem) => eprintln!("warning: {problem}; still trying"),
-            None => eprintln!("relaying the outbox"),
+            Some(problem) => log!("warning: {problem}; still trying"),
+            None => log!("relaying the outbox"),
         }
         self.status.send_modify(|status| status.problem = problem);
     }
@@ -382,7 +389,7 @@ impl<DB: Dialect> Relay<DB> {
         for (row, reason) in &outcome.refused {
             self.table.mark_refused(row, reason).await?;
             sweep.refused += 1;
-            eprintln!("warning: row {} for queue `{queue}` is refused: {reason}", row.id);
+            log!("warning: row {} for queue `{queue}` is refused: {reason}", row.id);
         }
 
         match outcome.error {
@@ -446,11 +453,11 @@ impl<DB: Dialect> Relay<DB> {
         let now_unix_ms = now.advanced_unix_ms();
         for (row, job) in rows.iter().zip(&reply.jobs) {
             if let Some(reason) = suspicious_repeat(row, job, now_unix_ms) {
-                eprintln!(
+                log!(
                     "warning: row {} has added nothing to `{queue}`: job {} has its key `{}`, and {reason}",
                     row.id,
                     job.id,
-                    row.key().unwrap_or_default().escape_debug(),
+                    row.key().unwrap_or_default(),
                 );
             }
         }
@@ -471,14 +478,14 @@ impl<DB: Dialect> Relay<DB> {
         stall.retry_at = now + duration.min(RETRY_PAUSE);
 
         if duration >= REPORT_AFTER && !stall.is_reported {
-            eprintln!("warning: the rows for queue `{queue}` are waiting: {reason}");
+            log!("warning: the rows for queue `{queue}` are waiting: {reason}");
             stall.is_reported = true;
         }
     }
 
     fn end_stall(&mut self, queue: &str) {
         if self.stalls.remove(queue).is_some_and(|stall| stall.is_reported) {
-            eprintln!("the rows for queue `{queue}` are being sent again");
+            log!("the rows for queue `{queue}` are being sent again");
         }
     }
 }

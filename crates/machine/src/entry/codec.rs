@@ -126,6 +126,11 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
+    /// Consumes `prefix` if the unread bytes begin with it.
+    pub(crate) fn skip(&mut self, prefix: &[u8]) -> bool {
+        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+    }
+
     /// The number of unread bytes.
     pub(crate) fn remaining(&self) -> usize {
         self.rest.len()

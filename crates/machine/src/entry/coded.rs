@@ -2,8 +2,11 @@
 //! and an enum as its variant number followed by the variant's fields.
 //!
 //! A type that is declared here has exactly one encoding, by the rules of `codec.rs`. The numbers
-//! of variants are in the declaration and never change. A new field needs a new variant, or a new
-//! format version of the value that contains it.
+//! of variants are in the declaration and never change.
+//!
+//! The fields that cluster version 2 has added to a struct are declared after it. They are only
+//! written if one of them is set: first [`VERSION_2_MARK`], then they, and then the older fields.
+//! So a state of version 1 keeps its bytes, as long as no rule of that version sets them.
 //!
 //! These encodings have no format version. The code that stores a value writes one before it. A
 //! name in brackets after a field's type is the function of `format0.rs` that reads its old form.
@@ -21,19 +24,33 @@ pub(crate) trait Coded: Sized {
     fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError>;
 }
 
+/// A second encoding of the number zero, which the codec never writes. So it differs from the start
+/// of every struct whose first field is a number, a length, a flag or an enum.
+pub(crate) const VERSION_2_MARK: [u8; 2] = [0x80, 0];
+
 /// Declares a struct that is encoded as its fields, in order.
 macro_rules! coded_struct {
     (
         $(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal {
             $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty $([$old:ident])?,)*
         }
+        $(since version 2 {
+            $($(#[$new_meta:meta])* $new_vis:vis $new:ident: $new_kind:ty,)+
+        })?
     ) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
-        $vis struct $name { $($(#[$field_meta])* $field_vis $field: $kind,)* }
+        $vis struct $name {
+            $($(#[$field_meta])* $field_vis $field: $kind,)*
+            $($($(#[$new_meta])* $new_vis $new: $new_kind,)+)?
+        }
 
         impl $crate::entry::coded::Coded for $name {
             fn write(&self, b: &mut Vec<u8>) {
+                $(if $(self.$new != <$new_kind>::default())||+ {
+                    b.extend_from_slice(&$crate::entry::coded::VERSION_2_MARK);
+                    $($crate::entry::coded::Coded::write(&self.$new, b);)+
+                })?
                 $($crate::entry::coded::Coded::write(&self.$field, b);)*
             }
 
@@ -41,7 +58,20 @@ macro_rules! coded_struct {
                 r: &mut $crate::entry::codec::Reader<'_>,
                 _: &'static str,
             ) -> Result<Self, $crate::entry::codec::DecodeError> {
-                Ok(Self { $($field: $crate::entry::coded::read_field!(r, $subject $(, $old)?),)* })
+                $(
+                    $(let mut $new = <$new_kind>::default();)+
+                    if r.skip(&$crate::entry::coded::VERSION_2_MARK) {
+                        $($new = $crate::entry::coded::Coded::read(r, $subject)?;)+
+                        if $($new == <$new_kind>::default())&&+ {
+                            let subject = $subject;
+                            return Err($crate::entry::codec::DecodeError::Malformed { subject });
+                        }
+                    }
+                )?
+                Ok(Self {
+                    $($field: $crate::entry::coded::read_field!(r, $subject $(, $old)?),)*
+                    $($($new,)+)?
+                })
             }
         }
     };

@@ -54,6 +54,7 @@ frozen! {
     SUCCEEDED_TOO_LATE = "it succeeded too late to stop its cleanup: check the effects of both";
     CLEANUP_STOPPED = "its job has succeeded after all: check before you retry it";
     STEP_DELETED = "its record was deleted";
+    RAN_WITHOUT_STEPS = "its job failed or crashed before any step, and may have done this work";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -151,7 +152,7 @@ mod tests {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
-            "8720308c3b5fd34c",
+            "206d7bc4434f2885",
             "add a new text, and use it from a new cluster version"
         );
     }

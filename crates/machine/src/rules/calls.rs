@@ -12,8 +12,8 @@
 //! # A new field in a later release
 //!
 //! An older member would skip a field that it does not know, and its state would differ. So it
-//! refuses the entry and stops. A release that writes a new field therefore raises the cluster
-//! version first, as for any other change of a rule.
+//! refuses the entry and stops. Until the cluster version is raised, a member therefore refuses a
+//! request with the field ([`Rule::since`]), or clears it if the old rules have no use for it.
 
 use tenure_wire::Method;
 use tenure_wire::tenure::v1;
@@ -36,8 +36,13 @@ pub(crate) trait Rule: Method {
     /// memory or quota is nearly exhausted.
     const ONLY_FINALIZES: bool = false;
 
-    /// The cluster version that introduced the call.
-    const SINCE: u16 = 1;
+    /// The cluster version that the request needs.
+    fn since(&self) -> u16 {
+        1
+    }
+
+    /// Clears the fields that only steer rules of version 2, for a cluster that lacks those rules.
+    fn clear_version_2_fields(&mut self) {}
 
     /// Converts the request to the canonical form that the log carries, so that a retry has the
     /// same digest. Runs before [`Self::check`]. The result must depend on the message alone.
@@ -134,7 +139,11 @@ macro_rules! connect_rules {
             }
 
             fn since(&self) -> u16 {
-                match self { $(Self::$name(_) => <v1::$request as Rule>::SINCE,)* }
+                match self { $(Self::$name(it) => it.since(),)* }
+            }
+
+            fn clear_version_2_fields(&mut self) {
+                match self { $(Self::$name(it) => it.clear_version_2_fields(),)* }
             }
 
             fn path(&self) -> &'static str {
@@ -219,6 +228,14 @@ impl Txn {
         version_needed(&self.then).max(version_needed(&self.otherwise))
     }
 
+    /// Lets a newer client work with a cluster that is still at an older version.
+    pub fn adapt_to(&mut self, cluster_version: u16) {
+        if cluster_version < 2 {
+            clear_version_2_fields(&mut self.then);
+            clear_version_2_fields(&mut self.otherwise);
+        }
+    }
+
     /// Whether the reply may come later than the commit itself.
     pub fn may_wait(&self) -> bool {
         // An operation that may wait is always the only one.
@@ -248,6 +265,19 @@ fn version_needed(ops: &[Op]) -> u16 {
         _ => 0,
     });
     needs.max().unwrap_or(0)
+}
+
+fn clear_version_2_fields(ops: &mut [Op]) {
+    for op in ops {
+        match op {
+            Op::Call(logged) => logged.call.clear_version_2_fields(),
+            Op::Txn(sub) => {
+                clear_version_2_fields(&mut sub.then);
+                clear_version_2_fields(&mut sub.otherwise);
+            }
+            _ => {}
+        }
+    }
 }
 
 impl LoggedCall {

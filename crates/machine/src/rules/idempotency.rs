@@ -25,7 +25,7 @@
 //! record is reconciled, `RETRY` gives the next caller that also sets `RETRY` a new attempt, and
 //! `SKIP` counts the work as done, unless its worker has reported an error: that needs a decision
 //! too. Until a new attempt or a result replaces the old attempt, it can still complete, or report
-//! that nothing ran.
+//! that nothing ran. If no retry comes, `overdue.rs` reports the attempt.
 //!
 //! Each later grant says that it comes after an unknown outcome, until someone decides that
 //! outcome. An attempt that did nothing neither raises that doubt nor ends it. The record keeps the
@@ -147,6 +147,11 @@ pub(super) fn object_name(scope: &str, key: &str) -> Vec<u8> {
 // ---- Calls ----
 
 impl Rule for Begin {
+    fn clear_version_2_fields(&mut self) {
+        self.inserted = false;
+        self.webhook = false;
+    }
+
     fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         Ok(())
@@ -246,9 +251,10 @@ fn run_begin(
     // The caller's settings may lengthen the retention, or make an unknown outcome need a decision.
     // If the call is alone in its transaction, both changes stay even if it is refused below.
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
+    commit.admit_child_record(&key, begin)?;
     let is_extended = commit.extend_retention(&key, begin);
     let is_escalated = commit.escalate_unknown(&key, begin);
-    commit.keeps_changes = (is_extended || is_escalated) && commit.alone;
+    commit.keeps_changes |= (is_extended || is_escalated) && commit.alone;
 
     let now = commit.m.stamp;
     let reply = |result| Ok(begin_reply(begin, result));
@@ -273,6 +279,7 @@ fn run_begin(
 
     let phase = match &record.state {
         RecordState::Done(done) => return reply(replay(&begin.key, &record, done, now)?),
+        RecordState::Open(open) if commit.is_overdue(&key, open) => AttemptPhase::Abandoned,
         RecordState::Open(open) => open.phase,
     };
     let is_step = !begin.job_id.is_empty();
@@ -328,6 +335,8 @@ impl Rule for v1::IdempotencyOnceRequest {
         let begin = begin_of_once(self);
         let now = commit.m.stamp;
 
+        commit.admit_child_record(&key, &begin)?;
+
         // A longer retention stays even if the call is refused below.
         let is_extended = commit.extend_retention(&key, &begin);
         commit.keeps_changes = is_extended && commit.alone;
@@ -375,6 +384,7 @@ fn begin_of_once(once: &v1::IdempotencyOnceRequest) -> Begin {
         fingerprint: once.fingerprint.clone(),
         retention_ms: once.retention_ms,
         note: once.note.clone(),
+        parent_job: once.parent_job.clone(),
         ..Default::default()
     }
 }
@@ -922,6 +932,7 @@ impl IdempotencyRecord {
                 AttemptPhase::Running if open.on_unknown == OnUnknown::Retry => Some("abandoned"),
                 AttemptPhase::Running if open.on_unknown == OnUnknown::Skip => Some("skipped"),
                 AttemptPhase::Running | AttemptPhase::NeedsReconcile => Some("needs-reconcile"),
+                AttemptPhase::Abandoned if open.report_at.is_some() => Some("abandoned"),
                 AttemptPhase::Abandoned | AttemptPhase::Released | AttemptPhase::Skipped
                     if is_over =>
                 {
@@ -1068,7 +1079,10 @@ impl IdempotencyRecord {
     /// The time until the lease ends or the record expires; zero if the record stays until it is
     /// reconciled.
     pub fn remaining_ms(&self, now: LogTime) -> u64 {
-        self.deadline().map_or(0, |deadline| deadline.0.saturating_sub(now.0))
+        match &self.state {
+            RecordState::Open(open) if open.pending_report().is_some() => 0,
+            _ => self.deadline().map_or(0, |deadline| deadline.0.saturating_sub(now.0)),
+        }
     }
 
     /// Why the outcome is unknown, if the worker has reported that itself. It is never empty.
@@ -1178,7 +1192,11 @@ impl IdempotencyRecord {
         let RecordState::Open(open) = &self.state else { return None };
         Some(PreviousAttempt {
             attempt: self.attempt,
-            phase: open.phase,
+            // Only an overdue attempt is followed by another without a decision.
+            phase: match open.phase {
+                AttemptPhase::NeedsReconcile => AttemptPhase::Abandoned,
+                phase => phase,
+            },
             had_fingerprint: !self.fingerprint.is_empty(),
             was_settled: open.is_settled,
             given_up: self.unknown_reason().map(Box::from),
@@ -1241,6 +1259,8 @@ impl IdempotencyRecord {
             reason: self.unknown_reason().unwrap_or_default().to_owned(),
             earlier: self.earlier_message().map(Box::new),
             step: self.step_message(scope, key).map(Box::new),
+            webhook: matches!(&self.state, RecordState::Open(open) if open.is_webhook)
+                .then_some(true),
             ..Default::default()
         }
     }
@@ -1311,6 +1331,19 @@ impl Commit<'_> {
         Ok(key)
     }
 
+    /// Applies the rules of `queues/children.rs` to work that a job's handler begins.
+    fn admit_child_record(&mut self, key: &ObjectKey, begin: &Begin) -> Result<(), RuleError> {
+        if begin.parent_job.is_empty() || self.m.cluster_version < 2 {
+            return Ok(());
+        }
+
+        let finished = self.record(key)?.filter(|record| record.phase().is_none());
+        let first = finished.map(|record| record.attempt);
+        let retention_ms = begin.retention_ms.unwrap_or(RETENTION_DEFAULT_MS);
+        let retention_ms = retention_ms.max(begin.key_retention_ms);
+        self.admit_child(&begin.parent_job, &begin.key, retention_ms, first)
+    }
+
     /// Extends an idempotency record's retention if `begin` asks for a longer one. Returns whether
     /// it was extended.
     fn extend_retention(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
@@ -1342,6 +1375,7 @@ impl Commit<'_> {
         let RecordState::Open(open) = &record.state else { return false };
         let has_lost_policy = match open.phase {
             AttemptPhase::Abandoned => !may_repeat(begin),
+            AttemptPhase::NeedsReconcile => self.is_overdue(key, open) && !may_repeat(begin),
             // A handler that does not say `SKIP` would take the missing value for an empty one.
             AttemptPhase::Skipped => is_step && begin.on_unknown() != OnUnknown::Skip,
             _ => false,
@@ -1517,6 +1551,9 @@ impl Commit<'_> {
             is_settled: was_settled || will_settle,
             follows_unknown,
             earlier,
+            report_at: None,
+            parent: JobId::parse(&begin.parent_job).filter(|_| self.m.cluster_version >= 2),
+            is_webhook: begin.webhook,
         };
         let record =
             IdempotencyRecord { generation, ..self.next_record(previous, begin, attempt, open) };
@@ -1737,6 +1774,7 @@ impl Commit<'_> {
 
         let now = self.m.stamp;
         open.phase = phase;
+        open.report_at = self.report_time(key, &open).filter(|_| phase == AttemptPhase::Abandoned);
         if phase == AttemptPhase::Released {
             open.given_up = None;
             open.before = None;
@@ -1897,6 +1935,11 @@ impl Commit<'_> {
                 let record =
                     IdempotencyRecord { retention_ms: record.key_retention_ms, state, ..record };
                 self.put_object(key, record);
+            }
+            RecordState::Open(open)
+                if open.phase == AttemptPhase::Abandoned && self.can_be_overdue(key, open) =>
+            {
+                self.report_abandoned(key, record);
             }
             RecordState::Open(open) => self.forget_attempts(key, open.corrects.clone())?,
             RecordState::Done(_) => self.remove_object(key),

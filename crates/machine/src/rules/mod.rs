@@ -18,6 +18,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod locks;
 pub(crate) mod memory_limit;
 pub(crate) mod memory_use;
+mod overdue;
 pub(crate) mod pages;
 pub(crate) mod queues;
 pub(crate) mod quota;

@@ -291,10 +291,13 @@ impl Rule for v1::ReserveRequest {
 
         let (key, mut pool) = commit.pool(&self.pool)?;
         let work_key = WorkKey::of_reservation(self);
-        if let Some(work_key) = &work_key
-            && let Some(reply) = commit.repeat_reservation(&key, pool, self, work_key)?
-        {
-            return Ok(reply);
+        if let Some(work_key) = &work_key {
+            let repeat = commit.repeat_reservation(&key, pool, self, work_key)?;
+            let first = repeat.as_ref().map(|reply| Revision(reply.token));
+            commit.admit_child(&self.parent_job, &self.key, work_key.retention_ms, first)?;
+            if let Some(reply) = repeat {
+                return Ok(reply);
+            }
         }
 
         let session = SessionId(self.session);

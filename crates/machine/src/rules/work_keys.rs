@@ -23,7 +23,7 @@ use crate::tables::record_index::{fingerprint_hash, short_hash, split_name};
 use crate::tables::schema::{DoneRecord, IdempotencyRecord, ObjectKey, RecordState, WorkKey};
 use crate::types::*;
 
-const RETENTION_DEFAULT_MS: u64 = 7 * 86_400_000;
+pub(super) const KEY_RETENTION_DEFAULT_MS: u64 = 7 * 86_400_000;
 const MARK: char = '\x01';
 
 /// How keyed work has ended.
@@ -103,7 +103,7 @@ impl WorkKey {
         (!key.is_empty()).then(|| Self {
             name: format!("{MARK}{kind}{scope}\0{key}").into(),
             fingerprint: short_hash(content),
-            retention_ms: retention_ms.unwrap_or(RETENTION_DEFAULT_MS),
+            retention_ms: retention_ms.unwrap_or(KEY_RETENTION_DEFAULT_MS),
         })
     }
 

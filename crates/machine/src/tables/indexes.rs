@@ -119,7 +119,7 @@ impl Indexes {
 
     fn update_queue(&mut self, key: &ObjectKey, (old, new): (Option<&Queue>, Option<&Queue>)) {
         if let Some(new) = new {
-            let is_plain = new.settings == default_settings();
+            let is_plain = new.settings == default_settings() && !new.sets_dead_retention;
             self.jobs.update_queue(
                 new.number,
                 Some(key),

@@ -36,6 +36,8 @@ pub(crate) struct JobIndex {
     counts: [u64; JOB_STATES.len()],
     /// The number of jobs in all queues that keep failing.
     pub(crate) failing: u64,
+    /// The number of jobs in all queues that a change of their steps has stopped.
+    pub(crate) stopped: u64,
     /// Unfinished jobs, by namespace.
     open: ByNamespace,
     /// Deliveries in progress, by namespace.
@@ -83,6 +85,8 @@ pub(crate) struct QueueJobs {
     /// The numbers of unfinished jobs that have failed at least once, and `MANY_FAILURES` times.
     failed_once: u64,
     failed_often: u64,
+    /// The number of jobs that a change of their steps has stopped.
+    pub(crate) stopped: u64,
     /// Whether the queue's recent attempts have all failed.
     is_all_failing: bool,
     /// All jobs, by their [`section`].
@@ -137,7 +141,10 @@ pub(crate) struct Group {
     /// The group's undelivered jobs, in FIFO order.
     pending: Set<(JobId, JobId)>,
     pub(crate) leased: u64,
-    pub(crate) dead: u64,
+    /// The jobs that can block the group, each after whether it is marked as overtaken.
+    dead: Set<(bool, JobId)>,
+    /// The unfinished jobs that have been delivered.
+    begun: Set<JobId>,
 }
 
 impl Group {
@@ -146,9 +153,28 @@ impl Group {
         self.pending.first().copied()
     }
 
-    fn is_empty(&self) -> bool {
-        self.pending.is_empty() && self.leased == 0 && self.dead == 0
+    pub(crate) fn has_dead_job(&self) -> bool {
+        !self.dead.is_empty()
     }
+
+    /// The dead jobs before `id` that are not marked as overtaken, the newest first.
+    pub(crate) fn unmarked_dead_before(&self, id: JobId) -> impl Iterator<Item = JobId> {
+        self.dead.range(..(false, id)).rev().map(|(_, id)| *id)
+    }
+
+    /// Whether a job that was enqueued after this dead one has succeeded, or is under way.
+    pub(crate) fn has_overtaken(&self, id: JobId) -> bool {
+        self.dead.last() >= Some(&(true, id)) || self.begun.last() > Some(&id)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.leased == 0 && self.dead.is_empty()
+    }
+}
+
+/// A job's entry in `Group::dead`.
+fn dead_entry(id: JobId, job: &Job) -> (bool, JobId) {
+    (job.state.finished().is_some_and(|end| end.is_overtaken), id)
 }
 
 /// A job that has failed this often keeps failing, even if the other jobs of its queue succeed.
@@ -381,6 +407,7 @@ impl JobIndex {
             self.suspects.remove(&suspect);
         }
         subtract(&mut self.counts[old.state.index()], 1);
+        subtract(&mut self.stopped, old.is_stopped().into());
 
         // The totals over all queues follow the change in this one.
         let Some(queued) = self.queues.get_mut(&old.queue) else { return };
@@ -415,6 +442,7 @@ impl JobIndex {
             self.suspects.extend(suspicions(id, new));
         }
         self.counts[new.state.index()] += 1;
+        self.stopped += u64::from(new.is_stopped());
 
         // The totals over all queues follow the change in this one.
         let queued = self.queues.entry(new.queue).or_default();
@@ -519,6 +547,11 @@ impl QueueJobs {
         self.of_section(section(state, false), None)
     }
 
+    /// The unfinished jobs that are halfway through their work.
+    pub(crate) fn unfinished_halfway(&self) -> impl Iterator<Item = JobId> {
+        (0..=LEASED).flat_map(|state| self.of_section(section(state, true), None))
+    }
+
     /// The oldest ready job that is halfway through its work.
     pub(crate) fn oldest_ready_halfway(&self) -> Option<JobId> {
         self.of_section(section(READY, true), None).next()
@@ -583,6 +616,7 @@ impl QueueJobs {
     /// Takes a version of a job out of this queue's counts and orders. The reverse of `put`.
     fn take(&mut self, id: JobId, old: &Job, new: Option<&Job>) {
         subtract(&mut self.counts[old.state.index()], 1);
+        subtract(&mut self.stopped, old.is_stopped().into());
         if let Some(entry) = ended(id, old) {
             self.ended.remove(&entry);
         }
@@ -614,12 +648,13 @@ impl QueueJobs {
         {
             match &old.state {
                 JobState::Leased(_) => subtract(&mut group.leased, 1),
-                _ if old.can_block_group() => subtract(&mut group.dead, 1),
+                _ if old.can_block_group() => drop(group.dead.remove(&dead_entry(id, old))),
                 state if state.is_pending() => {
                     group.pending.remove(&(old.position_in_group(id), id));
                 }
                 _ => {}
             }
+            group.begun.remove(&id);
             if group.is_empty() {
                 self.groups.remove(name);
             }
@@ -629,6 +664,7 @@ impl QueueJobs {
     /// Adds a version of a job to this queue's counts and orders.
     fn put(&mut self, id: JobId, new: &Job, old: Option<&Job>) {
         self.counts[new.state.index()] += 1;
+        self.stopped += u64::from(new.is_stopped());
         self.ended.extend(ended(id, new));
         if let JobState::Ready { since, .. } = new.state {
             self.ready_since.add(since, 1);
@@ -655,8 +691,11 @@ impl QueueJobs {
             let group = self.groups.entry(name.clone()).or_default();
             match &new.state {
                 JobState::Leased(_) => group.leased += 1,
-                _ if new.can_block_group() => group.dead += 1,
+                _ if new.can_block_group() => drop(group.dead.insert(dead_entry(id, new))),
                 _ => drop(group.pending.insert((new.position_in_group(id), id))),
+            }
+            if new.token.0 > 0 && new.state.finished().is_none() {
+                group.begun.insert(id);
             }
         }
     }

@@ -24,7 +24,7 @@ fn enqueue(log: &mut Log, queue: &str, job: v1::NewJob) {
 }
 
 fn running_job() -> (Log, v1::DeliveredJob) {
-    let mut log = Log::default();
+    let mut log = Log::current();
     enqueue(&mut log, "q", payout());
     let job = receive(&mut log, "q").remove(0);
     (log, job)
@@ -81,7 +81,7 @@ fn purge(queue: &str, state: &str) -> v1::PurgeRequest {
 
 #[test]
 fn a_purge_skips_a_cleanup_only_by_force() {
-    let mut ready = Log::default();
+    let mut ready = Log::current();
     enqueue(&mut ready, "q", payout());
     let (mut leased, job) = running_job();
     let mut dead = leased.fork();
@@ -137,7 +137,7 @@ fn each_bad_end_starts_one_cleanup_with_the_payload_and_the_key() {
 
 #[test]
 fn expired_jobs_of_two_queues_get_their_own_cleanups_although_their_keys_are_equal() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     for queue in ["q", "other"] {
         enqueue(&mut log, queue, v1::NewJob { ttl_ms: Some(10), ..payout() });
     }
@@ -175,7 +175,7 @@ fn any_other_death_stays_retryable_until_the_job_is_cancelled() {
 fn nothing_revives_or_removes_a_job_while_its_cleanup_can_run() {
     let (mut dead, job) = running_job();
     reject(&mut dead, &job);
-    let mut never_delivered = Log::default();
+    let mut never_delivered = Log::current();
     enqueue(&mut never_delivered, "q", payout());
     cancel(&mut never_delivered);
 
@@ -309,7 +309,7 @@ struct Frozen {
 impl Frozen {
     /// Runs until the second delivery, before which the step gets `decision`.
     fn new(decision: Option<Decision>) -> (Log, Self) {
-        let mut log = Log::default();
+        let mut log = Log::current();
         enqueue(&mut log, "q", v1::NewJob { max_attempts: Some(2), ..payout() });
         let first = receive(&mut log, "q").remove(0);
         let attempt = begin_charge(&mut log, &first);
@@ -423,7 +423,7 @@ fn a_cleanup_gives_an_abandoned_handler_time_to_succeed() {
 
 #[test]
 fn a_cancelled_job_whose_cleanup_is_deleted_becomes_a_dead_letter() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     enqueue(&mut log, "q", payout());
     cancel(&mut log);
 
@@ -437,7 +437,7 @@ fn a_cancelled_job_whose_cleanup_is_deleted_becomes_a_dead_letter() {
 
 #[test]
 fn a_backlog_gets_no_cleanup_queue_unless_its_cleanups_would_fit() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 100]));
     let value = 2 * log.machine.memory().lasting();
     log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value })).unwrap();
@@ -559,7 +559,7 @@ fn after_a_restore_a_step_that_seems_never_to_have_begun_is_unknown() {
 #[test]
 fn a_group_waits_for_a_cleanup_only_with_dead_blocks_group() {
     for blocks in [false, true] {
-        let mut log = Log::default();
+        let mut log = Log::current();
         let settings = m!(QueueSettings, dead_blocks_group: blocks);
         log.run(m!(QueueConfigureRequest, queue: "q", settings: settings));
         enqueue(&mut log, "q", m!(NewJob, key: "k", group: "g"));
@@ -576,7 +576,7 @@ fn a_group_waits_for_a_cleanup_only_with_dead_blocks_group() {
 
 #[test]
 fn cleanups_fit_into_the_memory_of_their_jobs_and_ignore_jobs_max() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(
         m!(QueueConfigureRequest, queue: "cleanups", settings: m!(QueueSettings, jobs_max: 1u64)),
     );

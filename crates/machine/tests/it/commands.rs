@@ -119,22 +119,29 @@ fn no_command_grows_the_state_beyond_the_memory_limit() {
 #[test]
 fn the_accounted_size_of_a_command_never_changes() {
     static LINES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
-    check_each_command(|log, name, txn| {
-        let mut log = log.fork();
-        let added = [0xfd, 0xfe].map(|id| {
-            let before = log.machine.memory().lasting();
-            let _ = log.submit(Txn { request: Some(RequestId::Uuid([id; 16])), ..txn.clone() });
-            log.machine.memory().lasting().cast_signed() - before.cast_signed()
+    let sizes_at = |version| {
+        check_each_command_at(version, |log, name, txn| {
+            let mut log = log.fork();
+            let added = [0xfd, 0xfe].map(|id| {
+                let before = log.machine.memory().lasting();
+                let _ = log.submit(Txn { request: Some(RequestId::Uuid([id; 16])), ..txn.clone() });
+                log.machine.memory().lasting().cast_signed() - before.cast_signed()
+            });
+
+            LINES.lock().unwrap().entry(name.to_owned()).or_insert(format!("{added:?}"));
+            Ok(())
         });
+        std::mem::take(&mut *LINES.lock().unwrap())
+    };
 
-        LINES.lock().unwrap().entry(name.to_owned()).or_insert(format!("{added:?}"));
-        Ok(())
+    // A later version has a line only where it counts differently.
+    let first = sizes_at(1);
+    let later = (2..=CLUSTER_VERSION).flat_map(|version| {
+        let differing = sizes_at(version).into_iter().filter(|(name, size)| first[name] != *size);
+        differing.map(move |(name, size)| (format!("{name}/version-{version}"), size))
     });
-
-    crate::golden::compare_with_file(
-        "accounting.golden",
-        &Vec::from_iter(LINES.lock().unwrap().clone()),
-    );
+    let lines = Vec::from_iter(first.clone().into_iter().chain(later));
+    crate::golden::compare_with_file("accounting.golden", &lines);
 }
 
 #[test]
@@ -236,6 +243,7 @@ type Check = fn(&mut Log, &str, &Txn) -> Result<(), String>;
 
 struct Walk {
     log: Log,
+    version: u16,
     check: Check,
     missing: BTreeSet<String>,
     failures: Vec<String>,
@@ -247,6 +255,10 @@ pub(crate) fn log() -> Vec<Step> {
 }
 
 fn check_each_command(check: Check) -> Vec<Step> {
+    check_each_command_at(CLUSTER_VERSION, check)
+}
+
+fn check_each_command_at(version: u16, check: Check) -> Vec<Step> {
     let all = all_commands();
     let listed = [OF_MEMBERS, UNLIMITED, FOR_ANY_USER].into_iter().flat_map(str::split_whitespace);
     let failures = listed
@@ -255,7 +267,7 @@ fn check_each_command(check: Check) -> Vec<Step> {
         .collect();
 
     let log = Log { steps: Some(Vec::new()), ..Log::default() };
-    let walk = &mut Walk { log, check, missing: all, failures };
+    let walk = &mut Walk { log, version, check, missing: all, failures };
     walk.log.run(m!(RoleAddRequest, name: ROOT));
     walk.log.run(m!(UserAddRequest, name: ROOT, no_password: true, roles: [ROOT.to_owned()]));
     walk.log.run(m!(UserAddRequest, name: GUEST, no_password: true));
@@ -342,8 +354,8 @@ fn large_value(letter: char) -> String {
 // ---- The script ----
 
 fn members(walk: &mut Walk) {
-    walk.run(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
-    walk.run(Op::RaiseVersion { to: CLUSTER_VERSION });
+    walk.run(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: walk.version });
+    walk.run(Op::RaiseVersion { to: walk.version });
 
     walk.run(m!(BackupReportRequest, name: "b"));
     walk.run(Op::MajorityRestarted { id: 7, committed: Index(1) });

@@ -37,7 +37,7 @@ pub(crate) fn receive(log: &mut Log, queue: &str) -> Vec<v1::DeliveredJob> {
 }
 
 pub(crate) fn started(max_attempts: u32) -> (Log, v1::DeliveredJob) {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(
         m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", max_attempts: max_attempts)]),
     );
@@ -371,7 +371,7 @@ fn a_lost_result_is_never_taken_for_an_empty_one() {
 #[test]
 fn no_period_has_more_deliveries_than_the_rate_limit() {
     for limit in [1u64, 5, 300] {
-        let (mut log, mut times) = (Log::default(), Vec::new());
+        let (mut log, mut times) = (Log::current(), Vec::new());
         log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, max_attempts: 1u32); 50]));
         for round in 0..1_000 {
             // Each worker that starts may set the limit again.
@@ -480,7 +480,7 @@ fn ack(log: &mut Log, job: &v1::DeliveredJob) {
 #[test]
 fn a_backlog_of_checkouts_that_has_filled_the_memory_drains() {
     for payload_bytes in [2_000, 20] {
-        let mut log = Log::default();
+        let mut log = Log::current();
         log.run(m!(PoolCreateRequest, name: "lamps", capacity: 1_000_000u64));
         let orders = fill_with_orders(&mut log, payload_bytes);
 
@@ -536,7 +536,7 @@ fn only_a_running_job_gets_some_of_the_reserve() {
 
 #[test]
 fn jobs_that_fan_out_leave_room_for_the_steps_of_their_follow_ups() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     for _ in 0..fill_with_orders(&mut log, 40) {
         let job = receive_one(&mut log, "q");
         let mail = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob)], parent_job: &job.id);
@@ -561,7 +561,7 @@ fn snoozed_jobs_let_the_others_run() {
     ];
     for (kind, snoozer) in kinds.into_iter().enumerate() {
         for delay_ms in [0u64, 5] {
-            let mut log = Log::default();
+            let mut log = Log::current();
             log.run(m!(EnqueueRequest, queue: "q", jobs: ["a", "b", "c"].map(snoozer)));
             log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, payload: "healthy"); 5]));
 
@@ -585,7 +585,7 @@ fn snoozed_jobs_let_the_others_run() {
 
 #[test]
 fn a_snoozed_job_stays_first_in_its_group() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(
         EnqueueRequest,
         queue: "q",
@@ -601,7 +601,7 @@ fn a_snoozed_job_stays_first_in_its_group() {
 
 #[test]
 fn a_done_job_still_shows_its_payload_and_its_steps() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(
         EnqueueRequest,
         queue: "q",
@@ -658,7 +658,7 @@ fn failing_jobs_are_counted_and_can_be_retried_at_once() {
 
 #[test]
 fn a_list_has_each_job_once_while_they_advance() {
-    let (mut log, mut ids) = (Log::default(), Vec::<String>::new());
+    let (mut log, mut ids) = (Log::current(), Vec::<String>::new());
     log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 30]));
     let revision = log.machine.revision();
     for _ in 0..10 {
@@ -687,7 +687,7 @@ fn a_grant_follows_an_unknown_outcome_until_someone_decides_it() {
         let Some(Begun::Granted(granted)) = reply.result else { panic!() };
         granted
     };
-    let mut log = Log::default();
+    let mut log = Log::current();
 
     for (after_unknown, how) in [
         (false, How::Retryable(true)),
@@ -747,7 +747,7 @@ fn a_retried_job_runs_before_the_jobs_that_it_has_blocked() {
     for (blocks, rate, expected) in
         [(true, None, "first"), (true, Some(1), "first"), (false, None, "second")]
     {
-        let mut log = Log::default();
+        let mut log = Log::current();
         let settings = m!(QueueSettings, dead_blocks_group: blocks);
         log.run(m!(QueueConfigureRequest, queue: "q", settings: settings));
         let jobs = ["first", "second"].map(|name| m!(NewJob, payload: name, group: "account"));

@@ -2,7 +2,7 @@
 
 use tenure_machine::*;
 
-use crate::job_steps::{DAY_MS, call, granted, read, receive, started};
+use crate::job_steps::{DAY_MS, begin_with, call, granted, read, receive, started};
 use crate::work::{Log, m};
 
 fn try_wait(log: &mut Log, request: v1::JobWaitRequest) -> Result<String, String> {
@@ -99,7 +99,7 @@ fn a_replay_does_not_extend_a_timeout_and_a_late_value_does_not_undo_it() {
 
 #[test]
 fn the_sender_learns_the_outcome_for_as_long_as_the_job_is_kept() {
-    assert!(send(&mut Log::default(), "paid", "1").contains("NotFound"));
+    assert!(send(&mut Log::current(), "paid", "1").contains("NotFound"));
 
     let [first, second] = ["a", "b"].map(|end| "é".repeat(500) + end);
     let (mut log, job) = started(1);
@@ -159,7 +159,7 @@ fn each_pause_has_its_name_and_only_the_right_calls_end_it() {
     suspend(&mut sleeping, &job);
     granted(&mut unknown, &job, "mail");
     unknown.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
-    let mut delayed = Log::default();
+    let mut delayed = Log::current();
     delayed.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", delay_ms: DAY_MS)]));
 
     for (mut log, pause, waiting_for, after_retry, after_run_now) in [
@@ -212,7 +212,7 @@ fn a_skipped_wait_and_a_shortened_sleep_stay_over() {
 
 #[test]
 fn a_waiting_job_holds_up_its_group_but_not_its_queue() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, in_flight: 1u64)));
     let first = m!(NewJob, key: "k", group: "g", ttl_ms: 1_000u64);
     let jobs = [first, m!(NewJob, group: "g"), m!(NewJob, key: "other")];
@@ -325,7 +325,7 @@ fn run_now_ends_a_sleep_but_not_the_wait_beside_it() {
 
 #[test]
 fn a_batch_of_woken_jobs_does_not_hold_up_other_tenants() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, tenant: "batch"); 50]));
     for job in receive(&mut log, "q") {
         sleep(&mut log, &job, "pause");
@@ -341,7 +341,7 @@ fn a_batch_of_woken_jobs_does_not_hold_up_other_tenants() {
 
 #[test]
 fn a_few_failures_among_waiting_jobs_trip_no_breaker_and_raise_no_alarm() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     let settings = m!(QueueSettings, breaker: m!(QueueBreaker, percent: 50u32));
     log.run(m!(QueueConfigureRequest, queue: "q", settings: settings));
     log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 100]));
@@ -362,7 +362,7 @@ fn a_few_failures_among_waiting_jobs_trip_no_breaker_and_raise_no_alarm() {
 
 #[test]
 fn a_backlog_of_jobs_that_wait_drains_although_it_has_filled_the_memory() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })).unwrap();
     let enqueue = m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: "x".repeat(1_000))]);
     let mut unfinished = 0;
@@ -385,6 +385,7 @@ fn a_backlog_of_jobs_that_wait_drains_although_it_has_filled_the_memory() {
                 step(&mut log, job, "charge");
                 suspend(&mut log, job);
             } else {
+                begin_with(&mut log, job, "charge", v1::OnUnknown::Ask).unwrap();
                 step(&mut log, job, "book");
                 ack(&mut log, job);
                 unfinished -= 1;
@@ -398,7 +399,7 @@ fn a_backlog_of_jobs_that_wait_drains_although_it_has_filled_the_memory() {
 #[test]
 fn a_job_that_is_held_back_for_memory_does_not_block_the_woken_ones() {
     for priority in [-1, 1] {
-        let mut log = Log::default();
+        let mut log = Log::current();
         let limit = Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 };
         log.submit(Txn::of_member(limit)).unwrap();
         log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 30]));
@@ -424,7 +425,7 @@ fn a_job_that_is_held_back_for_memory_does_not_block_the_woken_ones() {
 
 #[test]
 fn the_death_of_a_scheduled_job_shows_although_later_jobs_wait() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(SchedulePutRequest, name: "s", queue: "q", calendar: "@daily"));
     let changed = log.machine.revision();
 
@@ -564,7 +565,7 @@ fn only_the_first_suspension_for_a_wait_gives_the_attempts_back() {
 
 #[test]
 fn the_time_to_live_holds_for_every_attempt_until_a_step_or_a_wait_begins() {
-    let mut plain = Log::default();
+    let mut plain = Log::current();
     plain.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", ttl_ms: 10_000u64)]));
     let job = next(&mut plain);
     let [mut with_step, mut with_wait, mut with_value] = [(); 3].map(|()| plain.fork());
@@ -590,7 +591,7 @@ fn the_time_to_live_holds_for_every_attempt_until_a_step_or_a_wait_begins() {
 
 #[test]
 fn a_manual_run_has_the_time_of_its_request_and_an_effect_key_of_its_own() {
-    let mut log = Log::default();
+    let mut log = Log::current();
     log.run(m!(SchedulePutRequest, name: "report", calendar: "@daily", queue: "q"));
     log.apply(DAY_MS, vec![]);
 

@@ -23,6 +23,7 @@ mod native;
 mod outside_view;
 mod script;
 mod tree;
+mod unfinished;
 #[cfg(debug_assertions)]
 mod visits;
 mod work;

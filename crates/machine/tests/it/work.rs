@@ -34,6 +34,18 @@ pub(crate) struct Log {
 }
 
 impl Log {
+    /// A new cluster with the newest rules.
+    pub(crate) fn current() -> Self {
+        Self::of_version(CLUSTER_VERSION)
+    }
+
+    pub(crate) fn of_version(cluster_version: u16) -> Self {
+        let mut log = Self::default();
+        let genesis = Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version };
+        log.submit(Txn::of_member(genesis)).unwrap();
+        log
+    }
+
     /// Applies an entry `after_ms` later than the previous one.
     pub(crate) fn apply(&mut self, after_ms: u64, txns: Vec<Txn>) {
         let (index, stamp) =

@@ -364,7 +364,8 @@ impl<D: Disk> Member<D> {
 
     /// Accepts a transaction for the next poll, and returns a ticket that identifies its reply. A
     /// blocking operation may get its reply much later.
-    pub fn submit(&mut self, txn: Txn) -> Result<Ticket, AdmissionError> {
+    pub fn submit(&mut self, mut txn: Txn) -> Result<Ticket, AdmissionError> {
+        txn.adapt_to(self.machine.cluster_version());
         let size = weight(&txn);
         match self.check_request(&txn, size) {
             Err(

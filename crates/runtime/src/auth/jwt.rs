@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio_rustls::rustls::SignatureScheme;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
-use tokio_rustls::rustls::pki_types::pem::{PemObject as _, SectionKind};
+use tokio_rustls::rustls::pki_types::pem::SectionKind;
 use tokio_rustls::rustls::pki_types::{AlgorithmIdentifier, CertificateDer, alg_id};
 use tokio_rustls::rustls::sign::Signer;
 
@@ -395,20 +395,19 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = read(path)?;
-    let found =
-        <(SectionKind, Vec<u8>)>::pem_slice_iter(&bytes).flatten().find_map(|(section, der)| {
-            match section {
-                SectionKind::PublicKey => Some(der),
-                // Like etcd, also accept a certificate and use its public key.
-                SectionKind::Certificate => {
-                    let der = CertificateDer::from(der);
-                    let certificate = webpki::EndEntityCert::try_from(&der).ok()?;
-                    Some(certificate.subject_public_key_info().to_vec())
-                }
-                _ => None,
+    let blocks = tenure_certs::blocks::<(SectionKind, Vec<u8>)>(path, &read(path)?)?;
+    let found = blocks.into_iter().find_map(|(section, der)| {
+        match section {
+            SectionKind::PublicKey => Some(der),
+            // Like etcd, also accept a certificate and use its public key.
+            SectionKind::Certificate => {
+                let der = CertificateDer::from(der);
+                let certificate = webpki::EndEntityCert::try_from(&der).ok()?;
+                Some(certificate.subject_public_key_info().to_vec())
             }
-        });
+            _ => None,
+        }
+    });
     let file = path.display();
     let found = found.ok_or_else(|| {
         format!(

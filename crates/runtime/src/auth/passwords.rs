@@ -47,6 +47,13 @@ const DECAY_AFTER_FAILURES: u32 = 4_096;
 /// The name under which attempts for all unknown users are counted.
 const NO_USER: &str = "\0";
 
+/// A password without a byte order mark, and with one. A hash may have been made from a file that
+/// began with the mark, which nobody can type.
+fn spellings(password: &str) -> [String; 2] {
+    let typed = password.strip_prefix('\u{feff}').unwrap_or(password);
+    [typed.to_owned(), format!("\u{feff}{typed}")]
+}
+
 type HashJob = Box<dyn FnOnce() + Send>;
 
 /// The sender of a password: its connection, and the user that it claims to be.
@@ -146,14 +153,14 @@ impl Passwords {
             }
 
             let started = Instant::now();
-            let is_right = match hash {
-                Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
+            let is_right = spellings(&password).iter().any(|password| match &hash {
+                Some(hash) => bcrypt::verify(password, hash).unwrap_or(false),
                 // Hash anyway, so that an unknown user takes as long as an existing one.
                 None => {
-                    drop(std::hint::black_box(bcrypt::hash_with_salt(&password, cost, [0; 16])));
+                    drop(std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16])));
                     false
                 }
-            };
+            });
 
             // Cache the digest, so that the next call with this password skips bcrypt.
             if is_right {

@@ -461,6 +461,9 @@ impl ListenerTls {
         for file in settings.crl.iter().chain(own_crl) {
             revoked.add(file, inputs.file(file)?)?;
         }
+        if let Some(file) = &settings.trusted_ca {
+            revoked.add_from_bundle(file, inputs.file(file)?)?;
+        }
 
         // As in Go, a client may also present a certificate from the CA file as its own.
         let pinned = match &settings.trusted_ca {

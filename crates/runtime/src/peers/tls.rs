@@ -309,6 +309,7 @@ impl CertSource {
                 let roots = tenure_certs::roots(&files.ca, &trusted)?;
                 let pinned = tenure_certs::chain(&files.ca, &trusted)?;
                 let mut revoked = RevocationList::default();
+                revoked.add_from_bundle(&files.ca, &trusted)?;
                 if let Some(file) = &files.revoked {
                     revoked.add(file, &tenure_certs::read(file)?)?;
                 }
@@ -338,7 +339,7 @@ impl CertSource {
 
 /// Reads the cluster secrets from a file. The error is a message for the operator.
 pub(super) fn read_secrets(file: &Path) -> Result<Secrets, String> {
-    let text = fs::read_to_string(file)
+    let text = tenure_text::read(file)
         .map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
     Secrets::parse(&text).map_err(|reason| format!("{}: {reason}", file.display()))
 }

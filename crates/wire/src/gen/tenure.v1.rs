@@ -2009,8 +2009,7 @@ pub struct JobCancelRequest {
     /// The job to cancel. Set this, or `queue` and `key`.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// An explanation, which is stored with the job if this call cancels it at once. The first 1,024
-    /// bytes are kept.
+    /// An explanation, which is stored with the job. The first 1,024 bytes are kept.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// Cancel the job even while it is being worked on. The receipt of its worker is then
@@ -2078,6 +2077,10 @@ pub struct JobWaitRequest {
     /// Wait for the whole time, and accept no value.
     #[prost(bool, tag = "5")]
     pub sleep: bool,
+    /// Do not begin the wait. For a handler that has made a change outside of a step, which it would
+    /// repeat after the wait.
+    #[prost(bool, tag = "6")]
+    pub resume_only: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2087,7 +2090,8 @@ pub struct JobWaitRequest {
 pub struct JobWaitReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// `pending`, `received`, `timed-out`, or for a sleep `elapsed`. Only `pending` can change.
+    /// `pending`, `received`, `timed-out`, or for a sleep `elapsed`. Only `pending` can change. With
+    /// `resume_only`, also `not-begun`.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     /// If the state is `received`: the value that was sent.
@@ -2121,9 +2125,10 @@ pub struct JobSendRequest {
 pub struct JobSendReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// `stored`, or why nothing has changed: `repeat` (the same bytes are stored under this name),
+    /// `stored`, or why the value was not: `repeat` (the same bytes are stored under this name),
     /// `conflict` (the name has another value, or belongs to a step or a sleep), or `too-late` (the
-    /// wait has timed out, or the job is done or cancelled).
+    /// wait has timed out, or the job is done or cancelled). The job lists the last two kinds in
+    /// `dropped_values`.
     #[prost(string, tag = "2")]
     pub outcome: ::prost::alloc::string::String,
     /// The job's state after this call.
@@ -2164,10 +2169,18 @@ pub struct RedriveRequest {
     /// count of attempts and their position. No other pause is ended. INVALID with `to`.
     #[prost(bool, tag = "10")]
     pub backoff: bool,
-    /// With `ids`: a job that has died of an unread value must still read it. Set this unless a person
-    /// has looked at each job.
+    /// With `ids`: a job that has died of an unread value must still read it, and overtaken jobs are
+    /// skipped. Set this unless a person has looked at each job.
     #[prost(bool, tag = "11")]
     pub require_read: bool,
+    /// Without `ids`, or with `require_read`: also redrive the jobs that a later job of their group
+    /// has overtaken, which is done or has begun. They then run after it.
+    #[prost(bool, tag = "12")]
+    pub include_overtaken: bool,
+    /// Instead of the dead jobs, continue those that were stopped because their handler's steps have
+    /// changed. Their new steps run. INVALID with `to` or `backoff`.
+    #[prost(bool, tag = "13")]
+    pub steps_changed: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2194,6 +2207,10 @@ pub struct SweepReply {
     /// can be deleted only after its cleanup has ended. Absent if there are none.
     #[prost(uint64, optional, tag = "6")]
     pub with_cleanup: ::core::option::Option<u64>,
+    /// For Redrive: how many jobs were left alone because a later job of their group has overtaken
+    /// them. Absent if there are none.
+    #[prost(uint64, optional, tag = "7")]
+    pub overtaken: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeRequest {
@@ -2214,7 +2231,8 @@ pub struct PurgeRequest {
     /// Only these jobs, at most 1,000. Default: all jobs in these states.
     #[prost(string, repeated, tag = "5")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Also delete jobs that would get a cleanup if they were cancelled. They get none.
+    /// Also delete jobs that would get a cleanup if they were cancelled. They get none. With `remove`,
+    /// also delete dead and unfinished jobs that have a done or unknown step.
     #[prost(bool, tag = "6")]
     pub force: bool,
     #[prost(string, tag = "14")]
@@ -2253,7 +2271,7 @@ pub struct QueueConfigureRequest {
     pub request: ::core::option::Option<RequestMeta>,
 }
 /// Settings of a queue. In a request, fields that are left out stay the same. Responses contain
-/// all fields.
+/// all fields, unless a field says otherwise.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueSettings {
     /// How long a delivery lasts without a heartbeat: 1,000 to 43,200,000 ms (12 hours). Default:
@@ -2282,7 +2300,9 @@ pub struct QueueSettings {
     #[prost(uint64, optional, tag = "7")]
     pub done_max: ::core::option::Option<u64>,
     /// How long dead jobs are kept, in milliseconds: one minute to 366 days. Default: 1,209,600,000
-    /// (14 days).
+    /// (14 days), except that a job with a done or unknown step stays until someone retries, cancels
+    /// or deletes it. If this is set, those jobs expire too. 0 restores the default. Responses only
+    /// have this field if it is set.
     #[prost(uint64, optional, tag = "8")]
     pub dead_retention_ms: ::core::option::Option<u64>,
     /// How many jobs of one FIFO group can be worked on at once: 1 to 1,000. Default: 1.
@@ -2443,7 +2463,8 @@ pub struct Queue {
     /// The number of jobs that are suspended until a value is sent to them.
     #[prost(uint64, tag = "22")]
     pub waiting: u64,
-    /// The number of jobs that wait for the decision on a step with an unknown outcome.
+    /// The number of jobs that wait for a decision: on a step with an unknown outcome, or on a change
+    /// of their steps.
     #[prost(uint64, tag = "23")]
     pub needs_decision: u64,
     /// The number of dead jobs whose cleanup is done. They do not count in `dead`.
@@ -2452,6 +2473,9 @@ pub struct Queue {
     /// How many of the `dead` jobs have a cleanup that is not done yet.
     #[prost(uint64, tag = "25")]
     pub cleaning_up: u64,
+    /// How many of the jobs in `needs_decision` wait because their handler's steps have changed.
+    #[prost(uint64, tag = "26")]
+    pub stopped: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantCount {
@@ -2550,7 +2574,7 @@ pub struct Job {
     #[prost(uint64, tag = "17")]
     pub since_ms: u64,
     /// Milliseconds until the next automatic change: the job becomes ready, its visibility timeout
-    /// expires, or its record is deleted. 0 while it is `ready` or `held`.
+    /// expires, or its record is deleted. 0 while it is `ready` or `held`, or is dead and stays.
     #[prost(uint64, tag = "18")]
     pub remaining_ms: u64,
     /// The worker that has the job, or that had it when it became done or cancelled.
@@ -2562,7 +2586,8 @@ pub struct Job {
     /// Cancel was called, and the worker has not stopped yet.
     #[prost(bool, tag = "21")]
     pub cancel_requested: bool,
-    /// Why the job is dead or cancelled. For a done job, it is set only if the result is lost.
+    /// Why the job is dead or cancelled, or which change of its steps has stopped it. For a done job,
+    /// it is set only if the result is lost.
     #[prost(string, tag = "22")]
     pub reason: ::prost::alloc::string::String,
     /// The outcome that the worker stored when it acknowledged the job.
@@ -2618,9 +2643,29 @@ pub struct Job {
     #[prost(message, optional, boxed, tag = "38")]
     pub ended: ::core::option::Option<::prost::alloc::boxed::Box<EndedJob>>,
     /// For programs, if a dead job needs more than a retry: `value-unread` (its handler returned
-    /// without reading a value), or `succeeded-late` (too late to stop its cleanup).
+    /// without reading a value), or `succeeded-late` (too late to stop its cleanup). For a job in
+    /// `needs-decision`: `steps-changed` (its handler has skipped the steps in `waiting_for`).
     #[prost(string, optional, tag = "39")]
     pub reason_code: ::core::option::Option<::prost::alloc::string::String>,
+    /// The last eight values that were sent to the job and not stored, oldest first. Empty in lists.
+    #[prost(message, repeated, tag = "40")]
+    pub dropped_values: ::prost::alloc::vec::Vec<DroppedValue>,
+}
+/// A value that conflicted with another, or came too late.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DroppedValue {
+    /// The name that the sender has used.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `conflict` or `too-late`, as in JobSendReply.
+    #[prost(string, tag = "2")]
+    pub outcome: ::prost::alloc::string::String,
+    /// The first 120 bytes of the value.
+    #[prost(string, tag = "3")]
+    pub value: ::prost::alloc::string::String,
+    /// Milliseconds since it was last sent.
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -2671,6 +2716,9 @@ pub struct JobStep {
     /// How many attempts the step has begun.
     #[prost(uint32, tag = "7")]
     pub attempts: u32,
+    /// If the step has failed for good: the first 256 bytes of the failure's message.
+    #[prost(string, optional, tag = "8")]
+    pub error: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobWait {
@@ -2976,15 +3024,25 @@ pub struct IdempotencyBeginRequest {
     /// `key` the step's name (1 to 128 bytes, no comma), `@`, and the job's `effect_key`. A job can
     /// have 100 steps. A finished step is kept as long as its job can run again. A step cannot wait:
     /// while it runs elsewhere, the call fails with IN_FLIGHT. That error and NEEDS_RECONCILE have the
-    /// fact `step`.
+    /// fact `step`. A new step also fails with IN_FLIGHT, and the fact `unreplayed`, if this delivery
+    /// has skipped a step that may have had an effect: release the job, which then needs a decision.
     #[prost(string, tag = "13")]
     pub job_id: ::prost::alloc::string::String,
     /// With `job_id`: the token of the delivery. The call is FENCED once that has ended, and
     /// CANCELLED if the job is to be cancelled.
     #[prost(uint64, tag = "16")]
     pub job_token: u64,
+    /// With `job_id`: a deployment has inserted this step. It may begin before the job's done steps
+    /// are replayed, and it stops no job if a rollback removes it.
+    #[prost(bool, tag = "18")]
+    pub inserted: bool,
+    /// The key is that of a webhook's event, which its provider keeps and sends again. So with RETRY,
+    /// an attempt that nobody repeats is not reported, and expires.
+    #[prost(bool, tag = "19")]
+    pub webhook: bool,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
-    /// little of the reserve, so that its queue can drain. Any other id is ignored.
+    /// little of the reserve, so that its queue can drain. An interrupted attempt with RETRY is not
+    /// reported while that job can run again. Any other id is ignored.
     #[prost(string, tag = "17")]
     pub parent_job: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -3415,7 +3473,8 @@ pub struct IdempotencyRecord {
     pub key: ::prost::alloc::string::String,
     /// `running`, `released` (the work failed and may be tried again), `completed`, or `failed`
     /// (permanently). If the outcome is unknown: `abandoned` (the next attempt may repeat the work),
-    /// `needs-reconcile` (Reconcile must be called), or `skipped` (the work is treated as done).
+    /// `needs-reconcile` (Reconcile must be called, unless `on_unknown` is RETRY and a late retry
+    /// comes), or `skipped` (the work is treated as done).
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The token of the newest attempt.
@@ -3474,6 +3533,9 @@ pub struct IdempotencyRecord {
     /// Present if attempts before the newest one have unknown outcomes that nobody has decided.
     #[prost(message, optional, boxed, tag = "21")]
     pub earlier: ::core::option::Option<::prost::alloc::boxed::Box<EarlierAttempts>>,
+    /// True if the newest attempt was for a webhook's event, and has no result.
+    #[prost(bool, optional, tag = "22")]
+    pub webhook: ::core::option::Option<bool>,
 }
 /// The undecided attempts of a record, before its newest one. Any of them may have done the work.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7455,6 +7517,17 @@ pub struct StatusGetReply {
     /// The time of the newest entry that this member has applied, in milliseconds since 1970.
     #[prost(uint64, tag = "52")]
     pub applied_unix_ms: u64,
+    /// The number of idempotency records in the state `needs-reconcile`, in all namespaces. 0 for
+    /// callers who may not manage members.
+    #[prost(uint64, tag = "53")]
+    pub unknown_outcomes: u64,
+    /// The number of dead jobs in all namespaces. 0 for callers who may not manage members.
+    #[prost(uint64, tag = "54")]
+    pub dead_jobs: u64,
+    /// The number of jobs that a change of their steps has stopped, in all namespaces. 0 for callers
+    /// who may not manage members.
+    #[prost(uint64, tag = "55")]
+    pub stopped_jobs: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

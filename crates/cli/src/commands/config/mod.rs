@@ -17,8 +17,8 @@ use v1::config_watch_reply::Type;
 
 use crate::arguments::zero::ZeroIsAValue;
 use crate::common::{
-    BuilderExt as _, parse_pair, payload, print_deleted, print_raw, print_value, quoted, read_file,
-    text_or_bytes,
+    BuilderExt as _, operands, parse_pair, payload, print_deleted, print_raw, print_value,
+    read_file, text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional};
@@ -46,6 +46,9 @@ pub(crate) enum ConfigCommand {
         content: Content,
         #[command(flatten)]
         expect: VersionCondition,
+        /// Publish the content even if it is empty or blank
+        #[arg(long)]
+        allow_empty: bool,
         /// The type of the content, such as application/json
         #[arg(long, value_name = "TYPE", default_value = "", hide_default_value = true)]
         media_type: String,
@@ -104,7 +107,7 @@ pub(crate) enum ConfigCommand {
     Promote(Candidate),
     /// Drop the candidate (preview)
     Abort(Candidate),
-    /// Set the JSON Schema that new versions must match; an empty one removes it (preview)
+    /// Set the JSON Schema that new versions must match; '' removes it (preview)
     SetSchema {
         key: String,
         #[command(flatten)]
@@ -181,12 +184,28 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    fn read(self) -> Result<Vec<u8>, Failure> {
+    fn read_bytes(self) -> Result<Vec<u8>, Failure> {
         match self.file {
             Some(file) => read_file(&file),
             None => payload(self.content.unwrap_or_default()),
         }
     }
+
+    /// Text becomes UTF-8 without a byte order mark. Other bytes stay as they are.
+    fn read(self) -> Result<Vec<u8>, Failure> {
+        let bytes = self.read_bytes()?;
+        Ok(tenure_text::decode(&bytes).map_or(bytes, String::into_bytes))
+    }
+
+    /// Whether it comes from a file or a pipe, which a failed step may have left empty.
+    fn is_read(&self) -> bool {
+        self.content.as_ref().is_none_or(|content| content == "-")
+    }
+}
+
+fn is_text(media_type: &str) -> bool {
+    let kinds = ["text/", "json", "yaml", "toml", "xml"];
+    media_type.is_empty() || kinds.iter().any(|kind| media_type.contains(kind))
 }
 
 /// The version preconditions for a configuration change.
@@ -263,7 +282,7 @@ impl Instance {
             ..Default::default()
         };
         match client.read(request).await {
-            Err(error) if is_missing_key(&error) => Ok(None),
+            Err(error) if error.is_absent() => Ok(None),
             reply => Ok(reply?.version),
         }
     }
@@ -280,10 +299,25 @@ impl Instance {
 pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandResult {
     let client = common.client()?;
     match command {
-        ConfigCommand::Put { key, content, expect, media_type, note, candidate, labels } => {
+        ConfigCommand::Put {
+            key,
+            content,
+            expect,
+            allow_empty,
+            media_type,
+            note,
+            candidate,
+            labels,
+        } => {
+            let content = if is_text(&media_type) { content.read() } else { content.read_bytes() }?;
+            if content.trim_ascii().is_empty() && !allow_empty {
+                let failure = Failure::usage(format!("the content for `{key}` is empty"));
+                return Err(failure.hint("--allow-empty publishes it to every reader"));
+            }
+
             let request = v1::ConfigPublishRequest {
                 key: key.clone(),
-                content_bytes: content.read()?.into(),
+                content_bytes: content.into(),
                 media_type,
                 author: note.by,
                 comment: note.reason,
@@ -361,8 +395,14 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
         }
 
         ConfigCommand::SetSchema { key, content } => {
+            let is_read = content.is_read();
             let schema = String::from_utf8(content.read()?)
                 .map_err(|_| Failure::usage("the schema is not UTF-8"))?;
+            if is_read && schema.trim().is_empty() {
+                let failure = Failure::usage(format!("the schema for `{key}` is empty"));
+                return Err(failure.hint("to remove the schema, pass '' instead of a file"));
+            }
+
             let request =
                 v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
             show_change_result("schema set", &key, client.change(request).await)
@@ -400,7 +440,7 @@ async fn version_to_withdraw(
 
     let number = current.version;
     let config = format!("{} config", command_prefix());
-    let word = quoted(key);
+    let word = operands([key]);
     let choose = format!(
         "`{config} history {word}` lists the versions, and `{config} rollback {word} VERSION` \
          restores one"
@@ -416,23 +456,17 @@ async fn version_to_withdraw(
         )
     } else if current.previous == 0 && number > 1 {
         // The key was deleted before, or its versions come from a backup that lacks this fact.
-        let delete = format!("`{config} delete {word} --if-version {number}` withdraws it");
+        let delete = format!("`{config} delete --if-version {number} {word}` withdraws it");
         let problem =
             format!("no version of `{key}` is known to have been current before {number}");
         (problem, format!("{choose}; {delete}"))
     } else if current.previous == 0 {
-        let delete = format!("`{config} delete {word} --if-version {number}` withdraws it");
+        let delete = format!("`{config} delete --if-version {number} {word}` withdraws it");
         (format!("`{key}` had no current version before version {number}"), delete)
     } else {
         return Ok(current);
     };
     Err(Failure::new(exit::CONFLICT, problem).hint(hint))
-}
-
-/// Whether the key or the version does not exist, as opposed to the namespace.
-fn is_missing_key(error: &Error) -> bool {
-    let problem = error.problem().filter(|problem| problem.code == Code::NotFound);
-    problem.is_some_and(|problem| !problem.facts.contains_key("namespace"))
 }
 
 /// Deletes a key together with its history. The request has to name the newest version.
@@ -606,7 +640,7 @@ fn config_failure(key: &str, error: Error) -> Failure {
             format!(
                 "`{} config history {}` shows the current version and the candidate",
                 command_prefix(),
-                quoted(key)
+                operands([key])
             )
         }
         Some(Code::Invalid) if error.to_string().contains("media_type") => {

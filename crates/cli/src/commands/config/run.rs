@@ -22,9 +22,9 @@ use tenure_client::file::NewFile;
 use tenure_client::{Error, FollowConfig, Follower, Unchecked};
 use tokio::time::sleep;
 
-use crate::commands::config::{Instance, is_missing_key};
+use crate::commands::config::Instance;
 use crate::commands::lock::signal;
-use crate::common::{BuilderExt as _, quoted};
+use crate::common::{BuilderExt as _, operands};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit};
 use crate::supervise::{
@@ -113,12 +113,15 @@ async fn follow(common: &CommonArgs, args: &RunArgs) -> Result<Follower<Vec<u8>>
 }
 
 fn start_failure(args: &RunArgs, error: Error) -> Failure {
-    let publish =
-        format!("publish it: {} config put {} --file FILE", command_prefix(), quoted(&args.key),);
+    let publish = format!(
+        "publish it: {} config put --file FILE {}",
+        command_prefix(),
+        operands([&args.key])
+    );
 
     match error {
         Error::Invalid(refusal) => Failure::new(exit::FAILURE, refusal),
-        error if is_missing_key(&error) => Failure::from(error).hint(publish),
+        error if error.is_absent() => Failure::from(error).hint(publish),
         error => error.into(),
     }
 }

@@ -27,7 +27,7 @@ use tokio::signal::unix::SignalKind;
 use crate::commands::find::RecordPages;
 use crate::commands::once::ResultArgs;
 use crate::commands::serve;
-use crate::common::{duration, print_deleted, quoted};
+use crate::common::{duration, operands, print_deleted, quoted};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional};
 use crate::output::listing::Listing;
@@ -187,7 +187,7 @@ fn read_settings(args: &GateArgs) -> Result<(Settings, Upstream), Failure> {
     let settings = match &args.config {
         Some(path) => {
             let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
-            let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+            let text = tenure_text::read(path).map_err(|error| wrong(error.to_string()))?;
             Settings::read(&text).map_err(wrong)?
         }
         None => Settings::standard(),
@@ -374,6 +374,23 @@ fn has_files(directory: &Path) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut found| found.next().is_some())
 }
 
+/// Refuses the flags for the gate's own member, because a gate with endpoints runs none.
+fn refuse_own_member(common: &CommonArgs, args: &GateArgs) -> Result<(), Failure> {
+    let flag = match (&args.data_dir, &args.records_listen) {
+        (Some(_), _) => "--data-dir",
+        (_, Some(_)) => "--records-listen",
+        _ => return Ok(()),
+    };
+    let reason = format!(
+        "{flag} cannot be used together with --endpoints, TENURE_ENDPOINTS or a chosen context. \
+         If this gate has run like this before, its keys are at {}",
+        common.endpoints.join(",")
+    );
+    Err(Failure::usage(reason).hint(format!(
+        "remove {flag} to keep using those keys. Without the endpoints, the gate would not know them"
+    )))
+}
+
 /// Returns the servers that store the records, or `None` if the gate runs an embedded member.
 ///
 /// Without a flag these are the servers that every other command uses, so that `gate list` finds
@@ -385,6 +402,7 @@ async fn find_record_servers(
     authority: &str,
 ) -> Result<Option<Vec<String>>, Failure> {
     if common.endpoints_given {
+        refuse_own_member(common, args)?;
         return Ok(Some(common.endpoints.clone()));
     }
     let file = args.directory().join(SERVERS_FILE);
@@ -618,12 +636,11 @@ async fn list_unknown(
     let again = command_prefix();
     match first {
         Some(first) => {
-            let end = if first.starts_with('-') { " --" } else { "" };
-            let key = quoted(&first);
+            let key = operands([&first]);
             err!(
                 "check whether the application did {}, then run one of these:\n  {again} \
-                 gate settle complete{end} {key}\n    it did: retries get the result that \
-                 you give\n  {again} gate settle release{end} {key}\n    it did not: the \
+                 gate settle complete {key}\n    it did: retries get the result that \
+                 you give\n  {again} gate settle release {key}\n    it did not: the \
                  next retry runs",
                 if count == 1 { "it" } else { "them" }
             );

@@ -37,10 +37,11 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 pub(crate) use self::log_filter::LogFilter;
 
+use crate::arguments::paths::refuse_unexpanded;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::backup_owner::Location;
 use crate::commands::serve::temp_data::TempData;
-use crate::common::{duration, quoted};
+use crate::common::{duration, long_duration, quoted, seconds_below};
 use crate::connection;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::single_line;
@@ -101,7 +102,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_ZOOKEEPER_MIN_SESSION_TIMEOUT",
         default_value = "4s",
-        value_parser = duration,
+        value_parser = seconds_below(1_000),
         value_name = "DURATION"
     )]
     zookeeper_min_session_timeout: Duration,
@@ -110,7 +111,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_ZOOKEEPER_MAX_SESSION_TIMEOUT",
         default_value = "40s",
-        value_parser = duration,
+        value_parser = seconds_below(4_000),
         value_name = "DURATION"
     )]
     zookeeper_max_session_timeout: Duration,
@@ -240,7 +241,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_CERT_EXPIRY_WARNING",
         default_value = "14d",
-        value_parser = duration,
+        value_parser = long_duration,
         value_name = "DURATION"
     )]
     cert_expiry_warning: Duration,
@@ -375,7 +376,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_AUTH_TOKEN_TTL",
         default_value = "5m",
-        value_parser = duration,
+        value_parser = seconds_below(100_000),
         value_name = "DURATION"
     )]
     auth_token_ttl: Duration,
@@ -399,7 +400,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_HISTORY",
         default_value = "1h",
-        value_parser = duration,
+        value_parser = long_duration,
         value_name = "DURATION",
         add = ZeroIsAValue
     )]
@@ -418,7 +419,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_ELECTION_TIMEOUT",
         default_value = "1s",
-        value_parser = duration,
+        value_parser = seconds_below(51),
         value_name = "DURATION"
     )]
     election_timeout: Duration,
@@ -427,7 +428,7 @@ pub(crate) struct ServeArgs {
         long,
         env = "TENURE_HEARTBEAT",
         default_value = "100ms",
-        value_parser = duration,
+        value_parser = seconds_below(26),
         value_name = "DURATION"
     )]
     heartbeat: Duration,
@@ -501,7 +502,7 @@ pub(crate) fn merge_config_file(
 
     let Some(path) = serve.get_one::<PathBuf>("config") else { return Ok(None) };
     let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
-    let text = std::fs::read_to_string(path)
+    let text = tenure_text::read(path)
         .map_err(|e| Failure::new(exit::FAILURE, format!("{}: {e}", path.display())))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
         // The whole error would quote the line, which may have a password.
@@ -566,7 +567,11 @@ pub(crate) fn parse_args(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
         connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let matches = command.try_get_matches_from(words);
     let args = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
-    args.map_err(|error| Failure::usage(error.to_string()))
+    let args = args.map_err(|error| Failure::usage(error.to_string()))?;
+
+    // The directory may come from a file of etcd, ZooKeeper or Consul.
+    refuse_unexpanded(&args.data_dir)?;
+    Ok(args)
 }
 
 /// Parses flags, and adds the given defaults for settings that no flag or environment variable
@@ -585,7 +590,7 @@ pub(crate) fn with_defaults(
         Failure::usage(reason).hint("`tenure serve --help` lists the flags")
     })?;
 
-    crate::arguments::zero::refuse_zero_values(&command, &given)?;
+    crate::arguments::check_values(&command, &given)?;
     if is_given(&given, "config") {
         return Err(Failure::usage("--config only works with `tenure serve`")
             .hint("pass its settings as flags"));
@@ -895,7 +900,7 @@ pub(crate) fn read_cluster_secret(file: Option<&Path>) -> Result<Option<String>,
     let wrong = |error| {
         Failure::new(exit::FAILURE, format!("--cluster-secret-file {}: {error}", file.display()))
     };
-    std::fs::read_to_string(file).map(Some).map_err(wrong)
+    tenure_text::read(file).map(Some).map_err(wrong)
 }
 
 fn peer_tls(args: &ServeArgs) -> Option<TlsFiles> {

@@ -30,6 +30,7 @@ use super::agent::{self, AgentArgs};
 use super::hcl::{self, into_list};
 use super::settings::{self, FlagKind};
 use super::templates::{self, default_address};
+use crate::arguments::paths::refuse_unexpanded;
 use crate::commands::serve;
 use crate::common::hostname;
 use crate::connection::CommonArgs;
@@ -152,8 +153,7 @@ impl ConsulConfig {
         let name = file.display().to_string();
         self.add_text(
             &name,
-            &std::fs::read_to_string(file)
-                .map_err(|error| Failure::usage(format!("{name}: {error}")))?,
+            &tenure_text::read(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?,
         )
     }
 
@@ -419,8 +419,8 @@ fn keep_key(directory: &Path, configured: Option<String>) -> Result<Option<Strin
         Failure::usage(format!("the `encrypt` key in {}: {reason}", directory.join(file).display()))
     };
     // A keyring is a JSON list, and only its first key is used.
-    let read = |file| match std::fs::read(directory.join(file)) {
-        Ok(bytes) => serde_json::from_slice(&bytes)
+    let read = |file| match tenure_text::read(&directory.join(file)) {
+        Ok(text) => serde_json::from_str(&text)
             .map(|keys: Vec<String>| keys.into_iter().next())
             .map_err(|error| failed(file, error.to_string())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -486,7 +486,9 @@ fn start(flags: &[String]) -> CommandResult {
     // The `encrypt` key is remembered in the data directory, unless that is turned off.
     let key = settings.take("encrypt");
     let keeps_key = !settings.is_on("disable_keyring_file") && !is_dev;
-    let key = match settings.0.get("data_dir").and_then(Value::as_str) {
+    let data_dir = settings.0.get("data_dir").and_then(Value::as_str);
+    refuse_unexpanded(Path::new(data_dir.unwrap_or_default()))?;
+    let key = match data_dir {
         Some(directory) if keeps_key && !directory.is_empty() => {
             keep_key(Path::new(directory), key)?
         }

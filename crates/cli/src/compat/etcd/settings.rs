@@ -122,7 +122,7 @@ impl EtcdFlags {
     /// ignored.
     pub(super) fn from_file(file: &Path) -> Result<Self, Failure> {
         let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
-        let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
+        let text = tenure_text::read(file).map_err(|error| wrong(error.to_string()))?;
         let mut given = Self::default();
         let mut settings = yaml::read(&text).map_err(wrong)?;
         // An empty value counts as not set.

@@ -126,8 +126,8 @@ impl ZooCfg {
         for script in
             ["environment", "zookeeper-env.sh", "java.env"].map(|name| file.with_file_name(name))
         {
-            match std::fs::read(&script) {
-                Ok(text) => flags.extend(flags_in_script(&String::from_utf8_lossy(&text))),
+            match tenure_text::read_bytes(&script) {
+                Ok(text) => flags.extend(flags_in_script(&tenure_text::decode_lossy(&text))),
                 Err(error)
                     if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {}
                 Err(error) => return Err(format!("{}: {error}", script.display())),
@@ -319,7 +319,7 @@ impl ZooCfg {
         let wrong = |reason: String| format!("{JAAS_KEY}={file}: {reason}");
         let section = self.keys.remove("sasl.serverconfig").unwrap_or("Server".to_owned());
         let path = file.trim_start_matches('=').trim_start_matches("file:");
-        let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+        let text = tenure_text::read(Path::new(path)).map_err(|error| wrong(error.to_string()))?;
         self.logins.passwords = jaas::passwords(&text, &section).map_err(wrong)?;
 
         let Some(passwords) = &mut self.logins.passwords else {
@@ -620,7 +620,7 @@ impl ServerLine {
 
 fn find_own<'m>(members: &'m [ServerLine], myid: &Path) -> Result<&'m ServerLine, String> {
     let file = myid.display();
-    let text = std::fs::read_to_string(myid);
+    let text = tenure_text::read(myid);
     let text =
         text.map_err(|error| format!("{file} must contain the ID of this server: {error}"))?;
     let id = text.lines().next().unwrap_or_default().trim();
@@ -658,9 +658,8 @@ fn flags_in_script(text: &str) -> Vec<String> {
 
 fn read_properties(file: &Path) -> Result<Properties, String> {
     // Comments in old files may not be UTF-8.
-    properties::parse(&String::from_utf8_lossy(
-        &std::fs::read(file).map_err(|error| error.to_string())?,
-    ))
+    let bytes = tenure_text::read_bytes(file).map_err(|error| error.to_string())?;
+    properties::parse(&tenure_text::decode_lossy(&bytes))
 }
 
 #[cfg(test)]

@@ -491,8 +491,7 @@ fn a_route_names_where_the_key_is() {
     );
     assert_eq!(deliver("/form", form, "old_txn_id=61E67"), "400 key-missing");
     // This route ignores the `Idempotency-Key` header.
-    assert_eq!(deliver("/header", "Idempotency-Key: msg_1\r\n", event), "201 charge 6");
-    assert_eq!(deliver("/header", "Idempotency-Key: msg_1\r\n", event), "201 charge 7");
+    assert_eq!(deliver("/header", "Idempotency-Key: msg_1\r\n", event), "400 key-missing");
     // Some providers send a multipart form, or names with brackets.
     let parts = format!("{}{}--B--\r\n", part("old_txn_id", "0"), part("txn_id", "7"));
     for (n, (path, kind, body)) in [
@@ -505,7 +504,7 @@ fn a_route_names_where_the_key_is() {
         let result = || deliver(path, &format!("Content-Type: {kind}\r\n"), body);
         assert_eq!(
             [result(), result()],
-            [format!("201 charge {}", n + 8), format!("201 charge {}, again", n + 8)]
+            [format!("201 charge {}", n + 6), format!("201 charge {}, again", n + 6)]
         );
     }
 }

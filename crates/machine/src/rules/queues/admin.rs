@@ -19,10 +19,11 @@ use crate::rules::queues::selector::JobSelector;
 use crate::rules::reasons::remove_url_secrets;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
+use crate::tables::memory::Tier;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DueTime, Job, JobLease, JobState, LEASED, LateReport, ObjectKey,
-    PauseCause, Queue, READY, SCHEDULED, SNOOZED,
+    BACKOFF, CANCELLED, DEAD, DueTime, Job, JobEnd, JobLease, JobState, LEASED, LateReport,
+    NEEDS_DECISION, ObjectKey, PauseCause, Queue, READY, SCHEDULED, SNOOZED,
 };
 use crate::types::*;
 
@@ -56,14 +57,17 @@ impl Rule for v1::JobCancelRequest {
             }
             // The job has ended for good, so this only takes it off the dead letters.
             JobState::Dead(end) if job.has_cleanup() => {
-                job.state = JobState::Cancelled(end.clone());
+                let reason = commit.reason_to_keep(&self.reason).unwrap_or(&end.reason).into();
+                job.state = JobState::Cancelled(Arc::new(JobEnd { reason, ..(**end).clone() }));
                 commit.put_ended_job(&job_key, job);
                 CANCELLED
             }
             // A running job is only marked. Its worker learns of that with its next heartbeat.
             JobState::Leased(lease) if !self.force => {
-                job.state =
-                    JobState::Leased(Arc::new(JobLease { cancel: true, ..(**lease).clone() }));
+                let reason = commit.reason_to_keep(&self.reason).unwrap_or(&lease.cancel_reason);
+                let lease =
+                    JobLease { cancel: true, cancel_reason: reason.into(), ..(**lease).clone() };
+                job.state = JobState::Leased(Arc::new(lease));
                 commit.put_object(&job_key, job);
                 LEASED
             }
@@ -75,19 +79,29 @@ impl Rule for v1::JobCancelRequest {
                 let reason = format!("job {id} has succeeded, and is done when its delivery ends");
                 return Err(RuleError::conflict(&id.to_string(), reason).into());
             }
-            _ => {
+            state => {
                 let group = job.group().cloned();
-                let reason = if self.reason.is_empty() {
-                    texts::JOB_CANCELLED
-                } else {
-                    truncate(&self.reason)
+                let reason = match state {
+                    _ if !self.reason.is_empty() => truncate(&self.reason),
+                    JobState::Leased(lease) => lease.cancel_reason_or(texts::JOB_CANCELLED),
+                    _ => texts::JOB_CANCELLED,
                 };
-                commit.finish_job(&key, id, job, JobOutcome::Cancelled(reason));
+                let reason = reason.to_owned();
+                commit.finish_job(&key, id, job, JobOutcome::Cancelled(&reason));
                 commit.serve_queue(&key, group.as_deref());
                 CANCELLED
             }
         };
         Ok(move_reply(state, 0, attempt))
+    }
+}
+
+impl Commit<'_> {
+    /// The reason of a cancellation that does not end its job, if there is one and it fits.
+    fn reason_to_keep<'a>(&self, reason: &'a str) -> Option<&'a str> {
+        let reason = truncate(reason);
+        let fits = self.m.has_capacity(self.txn.namespace, Tier::Request, reason.len() as u64);
+        (self.m.cluster_version >= 2 && !reason.is_empty() && fits).then_some(reason)
     }
 }
 
@@ -126,6 +140,7 @@ struct RedriveTally {
     count: u64,
     skipped: u64,
     with_cleanup: u64,
+    overtaken: u64,
     /// The groups in which a job may have become ready.
     groups: BTreeSet<Arc<str>>,
     /// The first job that had the merge key of a dead one.
@@ -149,10 +164,21 @@ impl RedriveTally {
 }
 
 impl Rule for v1::RedriveRequest {
+    fn since(&self) -> u16 {
+        if self.steps_changed { 2 } else { 1 }
+    }
+
+    fn clear_version_2_fields(&mut self) {
+        self.include_overtaken = false;
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
+        let reason = "specify `backoff` or `steps_changed`, not both";
+        ensure(!(self.backoff && self.steps_changed), "steps_changed", reason)?;
         if !self.to.is_empty() {
-            ensure(!self.backoff, "to", "only dead jobs can move to another queue")?;
+            let is_for_dead_jobs = !self.backoff && !self.steps_changed;
+            ensure(is_for_dead_jobs, "to", "only dead jobs can move to another queue")?;
             check_queue_name("to", &self.to)?;
         }
         let is_few = self.max.is_none_or(|max| (1..=SWEPT_MAX).contains(&(max as usize)));
@@ -175,7 +201,7 @@ impl Rule for v1::RedriveRequest {
         COST
     }
 
-    /// Enqueues dead jobs again, or shortens the backoff of failed ones.
+    /// Enqueues dead jobs again, or shortens the pause of failed or stopped ones.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SweepReply, Rejection> {
         let (from, number) = commit.existing_queue(&self.queue)?;
         let to = if self.to.is_empty() { from.clone() } else { commit.queue_for(&self.to) };
@@ -199,7 +225,11 @@ impl Rule for v1::RedriveRequest {
             let delay_ms = position.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0);
             let delay_ms = delay_ms.min(DELAY_MAX_MS);
 
-            if let JobState::Paused { cause, until } = job.state {
+            if let JobState::Paused { mut cause, until } = job.state {
+                if self.steps_changed {
+                    job.accept_step_change();
+                    cause = PauseCause::Snooze;
+                }
                 let until = until.min(commit.m.age().plus(delay_ms));
                 let state = JobState::Paused { cause, until };
                 commit.put_object(&job_key, Job { state, ..job });
@@ -208,8 +238,14 @@ impl Rule for v1::RedriveRequest {
             }
 
             // Only a caller that names the job can have seen why it died.
+            let is_reviewed = !self.ids.is_empty() && !self.require_read;
+            if !is_reviewed && !self.include_overtaken && commit.was_overtaken(id, &job) {
+                tally.overtaken += 1;
+                continue;
+            }
+
             let has_missed_value = job.has_died_of_unread_value();
-            if has_missed_value && !self.ids.is_empty() && !self.require_read {
+            if has_missed_value && is_reviewed {
                 job.waive_missed_values();
             }
 
@@ -237,7 +273,8 @@ impl Rule for v1::RedriveRequest {
         commit.serve_groups(&to, tally.groups.iter());
         let key_holder = tally.key_holder.map_or_else(String::new, |id| id.to_string());
         let reply = sweep_reply(tally.count, tally.with_cleanup, next);
-        Ok(v1::SweepReply { key_holder, skipped: tally.skipped, ..reply })
+        let overtaken = (tally.overtaken > 0).then_some(tally.overtaken);
+        Ok(v1::SweepReply { key_holder, overtaken, skipped: tally.skipped, ..reply })
     }
 }
 
@@ -284,7 +321,11 @@ impl Commit<'_> {
 
         let max = redrive.max.map_or(SWEPT_MAX, |max| max as usize);
         let after = after_job(&redrive.after)?;
-        let state = if redrive.backoff { BACKOFF } else { DEAD };
+        let state = match redrive {
+            v1::RedriveRequest { backoff: true, .. } => BACKOFF,
+            v1::RedriveRequest { steps_changed: true, .. } => NEEDS_DECISION,
+            _ => DEAD,
+        };
         let all =
             self.jobs_of_queue(number).into_iter().flat_map(|queued| queued.of_state(state, after));
 
@@ -306,8 +347,10 @@ impl Commit<'_> {
 
     /// Whether a job has the state, the group and the error that a redrive asks for.
     fn matches_redrive(job: &Job, redrive: &v1::RedriveRequest) -> bool {
+        let is_for_dead_jobs = !redrive.backoff && !redrive.steps_changed;
         let reason = match &job.state {
-            JobState::Dead(end) | JobState::CleanedUp(end) if !redrive.backoff => &end.reason,
+            JobState::Dead(end) | JobState::CleanedUp(end) if is_for_dead_jobs => &end.reason,
+            _ if redrive.steps_changed && job.is_stopped() => "",
             JobState::Paused { cause: PauseCause::Backoff, .. } if redrive.backoff => "",
             _ => return false,
         };
@@ -500,6 +543,14 @@ impl Rule for v1::PurgeRequest {
         let swept = [DEAD, CANCELLED].into_iter().filter(is_swept);
         let mut with_cleanup = swept.map(|state| queued.halfway[state]).sum();
 
+        // A deletion of many calls should be refused before it has deleted anything.
+        let mut endangered = Vec::new();
+        let is_guarded = self.remove && !self.force && commit.m.cluster_version >= 2;
+        if is_guarded && self.ids.is_empty() {
+            endangered.extend(queued.unfinished_halfway().take(SWEPT_MAX));
+            endangered.extend(queued.of_state(DEAD, None).take(SWEPT_MAX));
+        }
+
         let mut ids = commit.jobs_to_purge(number, &states, &self.ids)?;
         let selected = ids.len();
         ids.retain(|id| {
@@ -513,6 +564,9 @@ impl Rule for v1::PurgeRequest {
         let batch_len = commit.purgeable_count(&ids);
         let has_more = ids.len() > batch_len;
         ids.truncate(batch_len);
+        if is_guarded {
+            commit.check_no_effect_is_forgotten(ids.iter().copied().chain(endangered))?;
+        }
 
         // A purged job may have held up the next one of its group.
         let mut groups = BTreeSet::new();

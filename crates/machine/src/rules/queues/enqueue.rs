@@ -13,7 +13,7 @@ use crate::rules::queues::job::{
     DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl,
 };
 use crate::rules::queues::ordering::Placement;
-use crate::rules::work_keys::WorkEnd;
+use crate::rules::work_keys::{KEY_RETENTION_DEFAULT_MS, WorkEnd};
 use crate::state::Machine;
 use crate::tables::schema::{
     BACKOFF, CANCELLED, CleanupLink, DEAD, DueTime, HELD, Job, JobOptions, JobState, LEASED,
@@ -42,6 +42,13 @@ impl Rule for v1::EnqueueRequest {
             .iter()
             .map(|new| commit.add_job(&key, new, WorkKey::of_job(&self.queue, new)))
             .collect::<Result<Vec<_>, _>>()?;
+        for (new, job) in self.jobs.iter().zip(&jobs) {
+            let first = job.duplicate.then(|| JobId::parse(&job.id)).flatten();
+            let first = first.map(|id| Revision(id.revision));
+            let retention_ms = new.key_retention_ms.unwrap_or(KEY_RETENTION_DEFAULT_MS);
+            commit.admit_child(&self.parent_job, &new.key, retention_ms, first)?;
+        }
+
         // A duplicate needs no room.
         if jobs.iter().any(|job| !job.duplicate) {
             room?;
@@ -274,6 +281,7 @@ impl Commit<'_> {
         let Some(key) = job.idempotency_key() else { return };
         let namespace = job_key.namespace();
         self.revive_job_key(job_key);
+        self.end_parent(job_key, job, state, dead_ms);
 
         // A job that was cancelled before its first delivery has done nothing, so its key is free.
         if state == CANCELLED && job.can_free_key() {

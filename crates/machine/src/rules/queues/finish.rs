@@ -297,7 +297,10 @@ impl Rule for v1::JobReleaseRequest {
 
         // A value or a decision may have arrived since the worker looked, so the job's own state
         // decides how long it pauses.
-        if self.suspend
+        if job.step_change().is_some() {
+            end.cause = PauseCause::Decision;
+            end.delay_ms = Some(DECISION_PAUSE_MS);
+        } else if self.suspend
             && let Some(suspension) = job.suspension(commit.m.age())
         {
             end.how = DeliveryOutcome::Suspended;
@@ -610,6 +613,9 @@ impl Commit<'_> {
         job.state = self.final_state(&job_key, &job, outcome, remove_at, cleanup.is_some());
         let state = job.state.index();
         self.record_run(key, id, &job, state);
+        if state == DONE {
+            self.mark_overtaken(key, id, &job);
+        }
         if let Some((cause, cleanup_queue)) = cleanup {
             let busy_ms =
                 lease_left_ms.unwrap_or_else(|| self.abandoned_handler_wait_ms(key, &job));
@@ -710,6 +716,7 @@ impl Commit<'_> {
                 payload_size: job.payload.len() as u32,
                 delivery,
                 steps,
+                is_overtaken: false,
             })
         };
         match outcome {
@@ -788,7 +795,8 @@ impl Commit<'_> {
         }
 
         if lease.cancel {
-            self.finish_job(key, id, job, JobOutcome::Cancelled(texts::JOB_INTERRUPTED));
+            let reason = lease.cancel_reason_or(texts::JOB_INTERRUPTED);
+            self.finish_job(key, id, job, JobOutcome::Cancelled(reason));
             return move_reply(CANCELLED, 0, attempt);
         }
 
@@ -935,6 +943,9 @@ impl Commit<'_> {
 
         match &job.state {
             // The retention is over.
+            JobState::Dead(_) if self.m.stays_dead(job_key, &job) => {
+                return self.renew_dead_job(job_key, job);
+            }
             JobState::Dead(_) => {
                 self.forget_steps(job_key, &job);
                 self.end_cleanup(key.namespace(), &job);
@@ -990,6 +1001,12 @@ impl Commit<'_> {
         let placement = if goes_first { Placement::Head } else { Placement::Back };
         job.state = self.open_job_state(key, id, &job, placement);
         self.put_object(&id.key(key.namespace()), job);
+    }
+}
+
+impl JobLease {
+    pub(super) fn cancel_reason_or<'a>(&'a self, default: &'a str) -> &'a str {
+        if self.cancel_reason.is_empty() { default } else { &self.cancel_reason }
     }
 }
 

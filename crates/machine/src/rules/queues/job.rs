@@ -59,6 +59,8 @@ impl JobOptions {
             steps: None,
             waits: Vec::new(),
             cleanup: None,
+            dropped_values: Vec::new(),
+            child_retention_ms: 0,
         };
         (options != Self::default()).then(|| Arc::new(options))
     }

@@ -50,6 +50,9 @@
 //! - `job`: new jobs, and the names and ids in requests
 //! - `enqueue`, `receive` and `finish`: the life cycle of a job
 //! - `steps`: the parts of a job that each run once
+//! - `step_changes`: stops a job whose handler has renamed or removed a step
+//! - `children`: work whose key is derived from a job's effect key
+//! - `dead_letters`: which dead jobs stay, and which have been overtaken in their group
 //! - `waits`: the parts of a job that end by a value from outside, or after a time
 //! - `cleanups` and `step_outcomes`: the job that follows a bad end, and what it can find out
 //! - `selector`: finds a job by its id or its key
@@ -58,7 +61,9 @@
 //! - `reads`: reads of queues and jobs
 
 mod admin;
+mod children;
 mod cleanups;
+mod dead_letters;
 pub(crate) mod enqueue;
 mod finish;
 pub(crate) mod job;
@@ -67,6 +72,7 @@ pub(crate) mod reads;
 mod receive;
 mod selector;
 mod settings;
+mod step_changes;
 mod step_outcomes;
 pub(super) mod steps;
 mod waits;

@@ -159,7 +159,7 @@ impl Commit<'_> {
         else {
             return true;
         };
-        let is_blocked = settings.dead_blocks_group() && group.dead > 0;
+        let is_blocked = settings.dead_blocks_group() && group.has_dead_job();
         let has_capacity = group.leased < settings.group_in_flight();
         !is_blocked && has_capacity && group.first().is_none_or(|(first, _)| first >= order)
     }

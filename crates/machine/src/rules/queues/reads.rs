@@ -50,6 +50,7 @@ impl Read for v1::JobGetRequest {
         let message = job_message(view, id, usize::MAX, usize::MAX).map(|message| v1::Job {
             steps: view.machine.step_messages(&id.key(view.namespace), view.now()),
             waits: job.wait_messages(view),
+            dropped_values: job.dropped_value_messages(view),
             ..message
         });
         Ok(v1::JobGetReply { job: message, ..Default::default() })
@@ -121,7 +122,7 @@ fn queue_message(
 
     v1::Queue {
         name,
-        settings: Some(queue.settings.clone()),
+        settings: Some(machine.shown_settings(queue)),
         scheduled: counts[SCHEDULED],
         backoff: counts[BACKOFF],
         snoozed: counts[SNOOZED],
@@ -134,6 +135,7 @@ fn queue_message(
         done: counts[DONE],
         dead: counts[DEAD],
         cancelled: counts[CANCELLED],
+        stopped: queued.map_or(0, |queued| queued.stopped),
         cleaned_up: counts[CLEANED_UP],
         cleaning_up: queued.map_or(0, |queued| queued.halfway[DEAD]),
         failing: queued.map_or(0, |queued| queued.failing()),
@@ -212,7 +214,7 @@ pub(in crate::rules) fn job_message(
     // The payload has moved to the job's cleanup, if there is one.
     let cleanup = job.open_cleanup().and_then(|id| machine.objects.get(&id.key(view.namespace)));
     add_payload(&mut message, cleanup.filter(|_| payload_max > 0).unwrap_or(job), payload_max);
-    add_state_details(&mut message, job, view);
+    add_state_details(&mut message, id, job, view);
     Some(message)
 }
 
@@ -220,6 +222,7 @@ pub(in crate::rules) fn job_message(
 fn waiting_for(view: &QueryContext<'_>, id: JobId, job: &Job) -> Vec<String> {
     match job.state.index() {
         SLEEPING | WAITING => job.awaited().map(|(wait, _)| wait.name.to_string()).collect(),
+        NEEDS_DECISION if job.is_stopped() => job.skipped_steps(),
         NEEDS_DECISION => view.machine.unknown_steps(&id.key(view.namespace), job),
         SNOOZED => view.machine.running_steps_before(view.namespace, job),
         _ => Vec::new(),
@@ -243,7 +246,7 @@ fn add_payload(message: &mut v1::Job, job: &Job, payload_max: usize) {
 }
 
 /// Adds what only the job's current state has, and the time until that state ends.
-fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) {
+fn add_state_details(message: &mut v1::Job, id: JobId, job: &Job, view: &QueryContext<'_>) {
     let now = view.now().0;
     match &job.state {
         JobState::Held | JobState::Ready { .. } => {}
@@ -252,6 +255,12 @@ fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) 
         }
         JobState::Scheduled(DueTime::After(age)) | JobState::Paused { until: age, .. } => {
             message.remaining_ms = age.0.saturating_sub(view.machine.age().plus(view.idle_ms).0);
+            if job.is_stopped()
+                && let Some(report) = job.step_change_report()
+            {
+                message.reason = report;
+                message.reason_code = Some("steps-changed".to_owned());
+            }
         }
 
         JobState::Leased(lease) => {
@@ -272,7 +281,8 @@ fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) 
             message.reason = end.reason.to_string();
             message.reason_code = reason_code(&job.state).map(str::to_owned);
             (message.result, message.result_bytes) = text_or_bytes(&end.result);
-            if job.open_cleanup().is_none() {
+            let stays = view.machine.stays_dead(&id.key(view.namespace), job);
+            if job.open_cleanup().is_none() && !stays {
                 message.remaining_ms = end.remove_at.0.saturating_sub(now);
             }
         }
@@ -309,10 +319,16 @@ pub struct JobCounts {
     pub states: [u64; JOB_STATES.len()],
     /// The number of unfinished jobs that keep failing.
     pub failing: u64,
+    /// The number of jobs that a change of their steps has stopped.
+    pub stopped: u64,
     oldest_ready_ms: u64,
 }
 
 impl JobCounts {
+    pub fn dead(&self) -> u64 {
+        self.states[DEAD]
+    }
+
     /// The longest time for which a job has been ready, `idle_ms` after the newest log entry. Zero
     /// if no job is ready.
     pub fn oldest_ready_ms(&self, idle_ms: u64) -> u64 {
@@ -355,6 +371,7 @@ impl Machine {
                 jobs: JobCounts {
                     states: queued.counts,
                     failing: queued.failing(),
+                    stopped: queued.stopped,
                     oldest_ready_ms,
                 },
                 receivers: self.receivers(key),
@@ -377,7 +394,12 @@ impl Machine {
     pub fn job_counts(&self) -> JobCounts {
         let index = &self.objects.indexes.jobs;
         let oldest_ready_ms = index.ready_since().map_or(0, |since| self.ms_since(since));
-        JobCounts { states: index.counts(), failing: index.failing, oldest_ready_ms }
+        JobCounts {
+            states: index.counts(),
+            failing: index.failing,
+            stopped: index.stopped,
+            oldest_ready_ms,
+        }
     }
 
     pub(crate) fn ms_since(&self, since: Age) -> u64 {

@@ -443,6 +443,8 @@ impl Commit<'_> {
             progress: "".into(),
             late: None,
             reserve_used: 0,
+            cancel_reason: Box::default(),
+            unreplayed: if self.m.cluster_version >= 2 { job.required_steps() } else { Vec::new() },
             call,
         };
 

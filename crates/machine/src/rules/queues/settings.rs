@@ -89,6 +89,14 @@ impl Rule for v1::QueueConfigureRequest {
         let mut queue = commit.queue(&key).clone();
         let changes = self.settings.clone().unwrap_or_default();
         merge_settings(&mut queue.settings, &changes);
+        if let Some(retention_ms) = changes.dead_retention_ms
+            && commit.m.cluster_version >= 2
+        {
+            queue.sets_dead_retention = retention_ms > 0;
+            if retention_ms == 0 {
+                queue.settings.dead_retention_ms = default_settings().dead_retention_ms;
+            }
+        }
         check_settings(&queue.settings)?;
 
         let old = &commit.queue(&key).settings;
@@ -122,7 +130,7 @@ impl Rule for v1::QueueConfigureRequest {
         }
 
         // The new settings may allow jobs to be delivered.
-        let settings = Some(queue.settings.clone());
+        let settings = Some(commit.m.shown_settings(&queue));
         commit.put_object(&key, queue);
         if affects_groups {
             commit.advance_all_groups(&key);
@@ -170,6 +178,7 @@ impl Commit<'_> {
                 next_delivery_us: 0,
                 throttled: None,
                 failure_streak: 0,
+                sets_dead_retention: false,
             };
             self.put_object(key, queue);
         }

@@ -2,7 +2,8 @@
 //!
 //! "No effect" needs proof: the step never began, every attempt did nothing, or someone has decided
 //! so. Anything else is unknown, whatever the step's policy was. That includes a skipped step, and
-//! a step that may have begun in the period that a restore has lost.
+//! a step that may have begun in the period that a restore has lost. It also includes every step of
+//! a job that has failed or crashed without beginning any, because its handler may use none.
 //!
 //! An unknown outcome becomes a record that needs a decision, like that of any other step. The
 //! cleanup's `settle` function or a person makes it, and every later attempt of the cleanup gets
@@ -24,8 +25,8 @@ use crate::rules::queues::steps::{
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::schema::{
-    AttemptPhase, CleanupLink, EndedJob, IdempotencyRecord, Job, ObjectKey, OpenRecord,
-    RecordState, RecordTombstone, STEP_SCOPE_PREFIX,
+    AttemptPhase, CleanupCause, CleanupLink, EndedJob, IdempotencyRecord, Job, ObjectKey,
+    OpenRecord, RecordState, RecordTombstone, STEP_SCOPE_PREFIX,
 };
 use crate::types::{LogTime, NamespaceId, Revision};
 
@@ -137,7 +138,10 @@ impl Commit<'_> {
             None if may_be_lost => {
                 self.lost_attempt(texts::ATTEMPT_RESTORED, self.m.recovery.began)
             }
-            None => return Ok(()),
+            None => match self.end_of_stepless_failure(&step.job) {
+                Some(ended) => self.lost_attempt(texts::RAN_WITHOUT_STEPS, ended),
+                None => return Ok(()),
+            },
         };
 
         let RecordState::Open(open) = &mut record.state else { return Ok(()) };
@@ -167,6 +171,21 @@ impl Commit<'_> {
         }
         self.put_object(&step.key, record);
         Ok(())
+    }
+
+    /// When a job has ended, if it has begun no step, and an attempt has failed or crashed. A
+    /// handler that rejects its work knows that it has done nothing.
+    fn end_of_stepless_failure(&self, ended: &EndedJob) -> Option<LogTime> {
+        let job = self.object::<Job>(&ended.id.key(self.txn.namespace))?;
+        if self.m.cluster_version < 2 || ended.begun_steps > 0 {
+            return None;
+        }
+
+        // The history may lack attempts, and a wait or a redrive resets their count.
+        let history = job.past.iter().flat_map(|past| past.iter());
+        let failures = history.filter(|past| past.outcome.uses_attempt()).count() as u32;
+        let rejections = u32::from(ended.cause == CleanupCause::Rejected);
+        (failures.max(job.attempt) > rejections).then(|| job.since())
     }
 
     /// The record of an attempt that may have run until `ended`, and has left no trace.
@@ -204,6 +223,9 @@ impl Commit<'_> {
             follows_unknown: false,
             earlier: None,
             job: None,
+            report_at: None,
+            parent: None,
+            is_webhook: false,
         }
     }
 

@@ -38,6 +38,8 @@ pub(super) const NOTE_START: &str = "a step of job ";
 /// The limit for a job's steps, waits and sleeps together.
 const NAMES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
+/// How much of a stored failure's message a job shows.
+const ERROR_BYTES_MAX: usize = 256;
 /// Marks a step that was decided without a value.
 const NO_VALUE_HEADER: &str = "Tenure-Value";
 
@@ -60,6 +62,7 @@ pub(in crate::rules) fn check_ordinary_scope(scope: &str) -> Result<(), RuleErro
 
 pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
     if begin.job_id.is_empty() {
+        ensure(!begin.inserted, "inserted", "only a step of a job can be marked as inserted")?;
         return check_ordinary_scope(&begin.scope);
     }
     let is_name = is_step_name(step_name(&begin.key));
@@ -127,7 +130,13 @@ impl Job {
     pub(super) fn add_step(&mut self, scope: &str, name: &str) {
         let options = Arc::make_mut(self.options.get_or_insert_default());
         let steps = options.steps.get_or_insert_with(|| {
-            Box::new(JobSteps { scope: scope.into(), names: Vec::new(), awaited_by: Revision(0) })
+            Box::new(JobSteps {
+                scope: scope.into(),
+                names: Vec::new(),
+                awaited_by: Revision(0),
+                optional: Vec::new(),
+                change: None,
+            })
         });
         steps.names.push(name.into());
     }
@@ -172,7 +181,7 @@ impl Machine {
     pub(super) fn step_summaries(&self, job_key: &ObjectKey, job: &Job) -> Vec<StepSummary> {
         self.step_records(job_key, job)
             .iter()
-            .map(|(name, step)| StepSummary::of(name, step, self.stamp))
+            .map(|(name, step)| StepSummary::of(name, step, self))
             .collect()
     }
 
@@ -182,7 +191,7 @@ impl Machine {
         let of_record = |name: &RecordName, record: &IdempotencyRecord| v1::JobStep {
             scope: name.scope.to_string(),
             key: name.key.to_string(),
-            ..StepSummary::of(name, record, self.stamp).to_message(now)
+            ..StepSummary::of(name, record, self).to_message(now)
         };
 
         // A job has records while it can run, and summaries afterwards.
@@ -252,10 +261,19 @@ impl IdempotencyRecord {
 }
 
 impl StepSummary {
-    fn of(name: &RecordName, record: &IdempotencyRecord, now: LogTime) -> Self {
+    fn of(name: &RecordName, record: &IdempotencyRecord, machine: &Machine) -> Self {
+        let error = match &record.state {
+            RecordState::Done(done) if done.failed && machine.cluster_version >= 2 => {
+                let message = done.stored_result().body;
+                message[..message.floor_char_boundary(ERROR_BYTES_MAX)].into()
+            }
+            _ => Box::default(),
+        };
+
         Self {
             name: step_name(&name.key).into(),
-            state: record.state_at(now).unwrap_or_default().into(),
+            state: record.state_at(machine.stamp).unwrap_or_default().into(),
+            error,
             attempts: record.number,
             began: record.first,
             ended: if let RecordState::Done(done) = &record.state { Some(done.at) } else { None },
@@ -269,6 +287,7 @@ impl StepSummary {
             attempts: self.attempts,
             began_ms: now.0.saturating_sub(self.began.0),
             ended_ms: self.ended.map(|ended| now.0.saturating_sub(ended.0)),
+            error: (!self.error.is_empty()).then(|| self.error.to_string()),
             ..Default::default()
         }
     }
@@ -316,8 +335,15 @@ impl Commit<'_> {
             if self.object(&record_key).and_then(open).is_some_and(is_stranded) {
                 self.set_step_phase(&record_key, AttemptPhase::Abandoned);
             }
+
+            // A handler can go on after a refusal, such as that of a value that was not stored.
+            if job.mark_reached(name, begin.inserted) {
+                self.put_object(&id.key(self.txn.namespace), job);
+                self.keeps_changes = self.alone;
+            }
         } else {
             job.check_name_limit("key", id)?;
+            self.check_steps_are_replayed(id, &job, begin)?;
 
             // An earlier job with the same key may have left this step behind. It must end first,
             // but its result is not this job's.
@@ -329,6 +355,9 @@ impl Commit<'_> {
             }
 
             job.add_step(&begin.scope, name);
+            if begin.inserted {
+                job.mark_reached(name, true);
+            }
             self.put_object(&id.key(self.txn.namespace), job);
         }
 

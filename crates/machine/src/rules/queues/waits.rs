@@ -31,13 +31,16 @@ use crate::rules::queues::job::{DELAY_MAX_MS, PAYLOAD_START_BYTES};
 use crate::rules::queues::selector::JobSelector;
 use crate::rules::queues::steps::is_step_name;
 use crate::rules::reads::QueryContext;
+use crate::tables::memory::Tier;
 use crate::tables::record_index::short_hash;
-use crate::tables::schema::{Job, JobWait, PauseCause, SentValue, WaitTimer};
+use crate::tables::schema::{DroppedValue, Job, JobWait, PauseCause, SentValue, WaitTimer};
 use crate::types::{Age, LogTime, Revision};
 
 const VALUE_BYTES_MAX: usize = 256 << 10;
 /// The limit for all values of one job, which are stored and read together.
 const JOB_VALUE_BYTES_MAX: usize = 1 << 20;
+/// How many dropped values a job shows.
+const DROPPED_MAX: usize = 8;
 
 fn check_name(name: &str) -> Result<(), RuleError> {
     ensure(is_step_name(name), "name", "the name of a wait must have 1 to 128 bytes, and no comma")
@@ -46,6 +49,10 @@ fn check_name(name: &str) -> Result<(), RuleError> {
 // ---- The handler's half ----
 
 impl Rule for v1::JobWaitRequest {
+    fn clear_version_2_fields(&mut self) {
+        self.resume_only = false;
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_name(&self.name)?;
         ensure(self.timeout_ms <= DELAY_MAX_MS, "timeout_ms", "a job can wait at most 366 days")?;
@@ -56,6 +63,11 @@ impl Rule for v1::JobWaitRequest {
         let receipt = Receipt::new("id", &self.id, self.token)?;
         let mut job = commit.continuing_job(&receipt)?.clone();
         let now = commit.m.age();
+
+        let has_begun = |wait: &JobWait| *wait.name == *self.name && wait.timer.is_some();
+        if self.resume_only && !job.waits().iter().any(has_begun) {
+            return Ok(v1::JobWaitReply { state: "not-begun".into(), ..Default::default() });
+        }
 
         // Only the first call starts the timer, so a replay does not extend it.
         let wait = job.find_or_add_wait(receipt.id, &self.name)?;
@@ -129,7 +141,11 @@ impl Rule for v1::JobSendRequest {
             is_read: false,
         };
         if let Some(outcome) = job.reason_to_drop(&self.name, &value) {
-            return Ok(reply(outcome, job.state.name()));
+            let state = job.state.name();
+            if outcome != "repeat" {
+                commit.show_dropped_value(id, job, self, outcome == "too-late");
+            }
+            return Ok(reply(outcome, state));
         }
 
         job.check_value_limit(id, &value)?;
@@ -141,6 +157,37 @@ impl Rule for v1::JobSendRequest {
         let state = job.state.name();
         commit.put_object(&id.key(commit.txn.namespace), job);
         Ok(reply("stored", state))
+    }
+}
+
+impl Commit<'_> {
+    /// Adds a value that is not stored to the job's list of those, if there is memory for it.
+    fn show_dropped_value(
+        &mut self,
+        id: JobId,
+        mut job: Job,
+        send: &v1::JobSendRequest,
+        is_late: bool,
+    ) {
+        let dropped = DroppedValue {
+            name: send.name.as_str().into(),
+            start: send.value[..send.value.floor_char_boundary(PAYLOAD_START_BYTES)].into(),
+            is_late,
+            sent: self.m.stamp,
+        };
+        let fits = self.m.has_capacity(self.txn.namespace, Tier::Data, dropped.bytes() as u64);
+        if self.m.cluster_version < 2 || !fits {
+            return;
+        }
+
+        // A sender's retries must not push the other values out.
+        let all = &mut Arc::make_mut(job.options.get_or_insert_default()).dropped_values;
+        all.retain(|other| other.name != dropped.name || other.start != dropped.start);
+        if all.len() == DROPPED_MAX {
+            all.remove(0);
+        }
+        all.push(dropped);
+        self.put_object(&id.key(self.txn.namespace), job);
     }
 }
 
@@ -326,6 +373,17 @@ impl Job {
 
     pub(super) fn wait_messages(&self, view: &QueryContext<'_>) -> Vec<v1::JobWait> {
         self.waits().iter().map(|wait| self.wait_message(wait, view)).collect()
+    }
+
+    pub(super) fn dropped_value_messages(&self, view: &QueryContext<'_>) -> Vec<v1::DroppedValue> {
+        let dropped = self.options.iter().flat_map(|options| &options.dropped_values);
+        let messages = dropped.map(|value| v1::DroppedValue {
+            name: value.name.to_string(),
+            outcome: if value.is_late { "too-late" } else { "conflict" }.into(),
+            value: value.start.to_string(),
+            age_ms: view.now().0.saturating_sub(value.sent.0),
+        });
+        messages.collect()
     }
 
     /// A wait as the API shows it. Its state comes from its value if it has one, and otherwise from

@@ -50,6 +50,18 @@ pub(super) fn check_owner_id(owner_id: &str) -> Result<(), RuleError> {
     ensure(owner_id.len() <= 64, "owner_id", "an owner id can have at most 64 bytes")
 }
 
+/// Refuses a URL or `HOST:PORT`, to which callers would add the port again. Logs have such
+/// addresses, so this is only checked before the log.
+pub(super) fn check_address_is_host(address: &str) -> Result<(), RuleError> {
+    let has_port = address.rsplit_once(':').is_some_and(|(host, _)| {
+        let is_ipv6 = host.contains(':') && !host.ends_with(']');
+        !is_ipv6
+    });
+    let reason = "an address is only a host name or an IP address, such as 10.0.0.7: leave out \
+        the scheme, and give the port separately";
+    ensure(!has_port && !address.contains("://"), "address", reason)
+}
+
 fn check_location(request: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
     let is_address = is_name(&request.address) && !request.address.contains(' ');
     let reason =

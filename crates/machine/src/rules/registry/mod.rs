@@ -73,6 +73,10 @@ pub const NOT_CHECKED: &str = texts::NOT_CHECKED;
 // ---- Calls ----
 
 impl Rule for v1::ServiceRegisterRequest {
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        description::check_address_is_host(&self.address)
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         description::check(self)
     }

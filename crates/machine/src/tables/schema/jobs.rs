@@ -57,6 +57,29 @@ coded_struct! {
         pub(crate) waits: Vec<JobWait>,
         pub(crate) cleanup: Option<CleanupLink>,
     }
+    since version 2 {
+        pub(crate) dropped_values: Vec<DroppedValue>,
+        /// The longest retention of the keys that the handler has derived from the job's effect
+        /// key: see `rules/queues/children.rs`.
+        pub(crate) child_retention_ms: u64,
+    }
+}
+
+coded_struct! {
+    /// What a job shows of a value that was sent to it, and not stored.
+    pub(crate) struct DroppedValue as "a dropped value" {
+        pub(crate) name: Box<str>,
+        pub(crate) start: Box<str>,
+        /// Whether it came too late. Otherwise it conflicted.
+        pub(crate) is_late: bool,
+        pub(crate) sent: LogTime,
+    }
+}
+
+impl DroppedValue {
+    pub(crate) fn bytes(&self) -> usize {
+        DROPPED_VALUE_BYTES + self.name.len() + self.start.len()
+    }
 }
 
 coded_enum! {
@@ -118,6 +141,23 @@ coded_struct! {
         pub(crate) names: Vec<Box<str>>,
         /// The token of the last delivery that was released to wait for a step.
         pub(crate) awaited_by: Revision,
+    }
+    since version 2 {
+        /// The positions in `names` of the steps that a handler may skip.
+        pub(crate) optional: Vec<u8>,
+        /// The last change of the handler that has stopped the job.
+        pub(crate) change: Option<Box<StepChange>>,
+    }
+}
+
+coded_struct! {
+    /// A new step that was refused: see `rules/queues/step_changes.rs`.
+    pub(crate) struct StepChange as "a change of steps" {
+        /// The token of the delivery that has tried to begin it.
+        pub(crate) token: Revision,
+        pub(crate) new_step: Box<str>,
+        /// The positions of the steps that this delivery had skipped.
+        pub(crate) skipped: Vec<u8>,
     }
 }
 
@@ -184,6 +224,12 @@ coded_struct! {
         /// The bytes that the handler's calls have taken from the memory reserve.
         pub(crate) reserve_used: u64,
     }
+    since version 2 {
+        /// The reason that came with the request to stop.
+        pub(crate) cancel_reason: Box<str>,
+        /// The positions of the job's earlier steps that this delivery has not reached.
+        pub(crate) unreplayed: Vec<u8>,
+    }
 }
 
 coded_struct! {
@@ -223,6 +269,10 @@ coded_struct! {
         /// What remains of the steps of a done or cancelled job.
         pub(crate) steps: Vec<StepSummary>,
     }
+    since version 2 {
+        /// Whether a later job of its group has succeeded while this one was dead.
+        pub(crate) is_overtaken: bool,
+    }
 }
 
 coded_struct! {
@@ -234,11 +284,17 @@ coded_struct! {
         pub(crate) began: LogTime,
         pub(crate) ended: Option<LogTime>,
     }
+    since version 2 {
+        /// The start of its stored failure's message.
+        pub(crate) error: Box<str>,
+    }
 }
 
 impl JobEnd {
     fn bytes(&self) -> usize {
-        let steps: usize = self.steps.iter().map(|step| STEP_SUMMARY_BYTES + step.name.len()).sum();
+        let step_bytes =
+            |step: &StepSummary| STEP_SUMMARY_BYTES + step.name.len() + step.error.len();
+        let steps: usize = self.steps.iter().map(step_bytes).sum();
         let delivery = self.delivery.as_ref().map_or(0, |(worker, _)| 32 + worker.len());
         64 + self.reason.len() + self.result.len() + delivery + steps
     }
@@ -539,6 +595,17 @@ impl Job {
         (self.token != Revision(0) && has_progress) || self.ended_job().is_some()
     }
 
+    /// The change of its handler's steps that the newest delivery has met.
+    pub(crate) fn step_change(&self) -> Option<&StepChange> {
+        let steps = self.options.as_ref()?.steps.as_ref()?;
+        steps.change.as_deref().filter(|change| change.token == self.token)
+    }
+
+    /// Whether the job waits because its handler's steps have changed.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.state.index() == NEEDS_DECISION && self.step_change().is_some()
+    }
+
     fn has_steps(&self) -> bool {
         self.options.as_ref().is_some_and(|options| options.steps.is_some())
     }
@@ -638,6 +705,9 @@ pub(crate) const CLEANUP_RESERVED_BYTES: usize = 1_280;
 const WAIT_BYTES: usize = 144;
 pub(crate) const PAST_BYTES: usize = 96;
 const STEP_SUMMARY_BYTES: usize = 80;
+const DROPPED_VALUE_BYTES: usize = 80;
+/// The size of a `StepChange` without the name of the new step.
+const STEP_CHANGE_BYTES: usize = 96;
 /// The size of a job's result for which a delivery has memory reserved.
 pub(crate) const JOB_RESULT_RESERVED_BYTES: usize = 512;
 /// What a delivery adds to a job, without the name of its worker.
@@ -672,7 +742,15 @@ impl JobOptions {
             Some(CleanupLink::Of(ended)) => ENDED_JOB_BYTES + ended.key.len(),
             _ => 0,
         };
-        OPTIONS_BYTES + names + headers + trace + steps + waits + cleanup
+        let dropped: usize = self.dropped_values.iter().map(DroppedValue::bytes).sum();
+        let change = self.steps.as_ref().and_then(|steps| steps.change.as_ref());
+        let change = change.map_or(0, |change| STEP_CHANGE_BYTES + change.new_step.len());
+        // A parent that does not succeed leaves a tombstone, and its end is never refused.
+        let parent_key = self.key.as_ref().filter(|_| self.child_retention_ms > 0);
+        let tombstone = parent_key.map_or(0, |key| key.bytes(true) as usize);
+
+        let of_version_2 = dropped + change + tombstone;
+        OPTIONS_BYTES + names + headers + trace + steps + waits + cleanup + of_version_2
     }
 }
 
@@ -696,6 +774,7 @@ impl Tracked for Job {
                 DELIVERY_BYTES
                     + lease.worker.len()
                     + lease.progress.len()
+                    + lease.cancel_reason.len()
                     + result.saturating_sub(JOB_RESULT_RESERVED_BYTES)
             }
             state => state.finished().map_or(DEAD_RESERVED_BYTES, JobEnd::bytes),

@@ -39,6 +39,10 @@ coded_struct! {
         /// How many attempts have failed since the last success, up to `FAILURE_STREAK_MAX`.
         pub(crate) failure_streak: u8,
     }
+    since version 2 {
+        /// Whether a caller has set `dead_retention_ms`, even if to the default's value.
+        pub(crate) sets_dead_retention: bool,
+    }
 }
 
 /// After this many failed attempts in a row, the fault is probably not in single jobs.

@@ -93,6 +93,21 @@ coded_struct! {
         /// The job of which this work is a step.
         pub(crate) job: Option<Box<StepOwner>>,
     }
+    since version 2 {
+        /// When an abandoned attempt is reported, unless it is repeated before: see
+        /// `rules/overdue.rs`.
+        pub(crate) report_at: Option<LogTime>,
+        /// The job whose handler has begun this attempt, other than as a step.
+        pub(crate) parent: Option<JobId>,
+        pub(crate) is_webhook: bool,
+    }
+}
+
+impl OpenRecord {
+    /// When this abandoned attempt is due to be reported. It does not expire before that.
+    pub(crate) fn pending_report(&self) -> Option<LogTime> {
+        self.report_at.filter(|_| self.phase == AttemptPhase::Abandoned)
+    }
 }
 
 coded_struct! {
@@ -348,7 +363,7 @@ impl Tracked for IdempotencyRecord {
     fn deadline(&self) -> Option<LogTime> {
         match &self.state {
             RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile => None,
-            RecordState::Open(open) => Some(open.until),
+            RecordState::Open(open) => Some(open.pending_report().unwrap_or(open.until)),
             RecordState::Done(done) => Some(done.at.plus(self.retention_ms)),
         }
     }
@@ -364,6 +379,7 @@ impl Tracked for IdempotencyRecord {
                 open.waiter.write(&mut b);
                 open.before.write(&mut b);
                 b.varint(open.corrects.as_ref().map_or(0, |first| first.attempt.0));
+                open.pending_report().iter().for_each(|at| at.write(&mut b));
                 codec::fold(self.retention_ms, &b)
             }
             RecordState::Done(done) => {

@@ -328,7 +328,8 @@ fn an_expiry_of_many_is_spread() {
     }
     // Archived records are removed a little after their retention.
     log.clock += 62_000;
-    assert_eq!(log.granted("order-003499").attempt_no, 1);
+    let again = log.granted("order-003499");
+    assert_eq!(again.attempt_no, 1);
     assert_eq!(log.machine.archived_records(), 2_048, "one entry does a bounded part of it");
     assert!(
         log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock),
@@ -342,6 +343,7 @@ fn an_expiry_of_many_is_spread() {
     while log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock) {
         log.apply(Vec::new());
     }
+    log.one(complete("order-003499", again.attempt, "200:ok"));
     log.clock += 120_000;
     log.apply(Vec::new());
     log.clock += 120_000;
