@@ -18,6 +18,7 @@ import {
 } from "./services.js";
 import {
   addLastError,
+  continueStopped,
   decisions,
   failure,
   isFailing,
@@ -350,6 +351,18 @@ const KINDS = [
         ` · ${unknownReason(record)}`,
       ]),
       decisions(record),
+    ],
+  },
+  {
+    section: "work",
+    kind: "queue",
+    problem: "with stopped jobs",
+    find: (lists) => lists.queues.filter((queue) => Number(queue.stopped)),
+    draw: (queue) => [
+      link("queue", queue.name),
+      wrong(plural(queue.stopped, "stopped job")),
+      "the steps have changed",
+      h("div", { class: "buttons" }, continueStopped(queue.name)),
     ],
   },
   {

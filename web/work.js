@@ -183,7 +183,7 @@ export const failure = (queue) => [
   queue.backoff > 0 && h("div", { class: "buttons" }, retryNow(queue.name)),
 ];
 
-/** A button that ends the pause after a failed attempt, for one job or for all of a queue. */
+/** A button that ends the backoff of one job, or of all of a queue. */
 const retryNow = (queue, id) =>
   button("Retry now", {
     title: `Retry ${id ? `job ${id}` : `the failed jobs of ${queue}`} now?`,
@@ -191,18 +191,32 @@ const retryNow = (queue, id) =>
     description: "Fix the cause first, because this uses an attempt. A paused queue stays paused.",
     call: "queues:redrive",
     shell: command(id ? "job retry" : "queue retry", [], [id ?? queue]),
-    async send(_, report) {
-      let after = "";
-      let total = 0;
-      do {
-        const reply = await change("queues:redrive", { queue, ids: id && [id], backoff: true, after });
-        total += Number(reply.count);
-        after = reply.next;
-      } while (after && report(`${plural(total, "job")} retried. Close this to stop.`));
-      return total;
-    },
+    send: (_, report) => redrive({ queue, ids: id && [id], backoff: true }, report),
     done: (total) => `${plural(total, "job")} will be retried.`,
   });
+
+export const continueStopped = (queue, id) =>
+  button(id ? "Continue" : "Continue all", {
+    title: `Continue ${id ? `job ${id}` : `the stopped jobs of ${queue}`}?`,
+    confirmLabel: "Continue",
+    harmful: true,
+    description: "The new steps run. If a step was renamed, it runs again: restore its name instead.",
+    call: "queues:redrive",
+    shell: command(id ? "job continue" : "queue continue", [], [id ?? queue]),
+    send: (_, report) => redrive({ queue, ids: id && [id], steps_changed: true }, report),
+    done: (total) => `${plural(total, "job")} will continue.`,
+  });
+
+async function redrive(message, report) {
+  let after = "";
+  let total = 0;
+  do {
+    const reply = await change("queues:redrive", { ...message, after });
+    total += Number(reply.count);
+    after = reply.next;
+  } while (after && report(`${plural(total, "job")} retried. Close this to stop.`));
+  return total;
+}
 
 /** The state of a queue that is paused, by a user or by its failures. False for any other queue. */
 const pauseState = (queue) =>
@@ -529,7 +543,12 @@ const once = {
     return [
       h("p", { class: "lead" }, state(...recordState(record))),
       record.state === "needs-reconcile"
-        ? h("p", {}, "The outcome is unknown. Find out whether the work was done, and decide:")
+        ? h(
+            "p",
+            {},
+            record.on_unknown === "RETRY" && !record.step && "No retry has come. ",
+            "The outcome is unknown. Find out whether the work was done, and decide:",
+          )
         : null,
       decisions(record, { mayForget: true }),
 
@@ -676,7 +695,13 @@ const queue = {
         h("p", { key: "cleanup" }, "Jobs that end badly get a cleanup in ", link("queue", queue.settings.cleanup), "."),
       queue.failing > 0 &&
         h("p", { key: "failing" }, state("wrong", plural(queue.failing, "failing job")), h("pre", {}, queue.lastError)),
-      h("div", { class: "buttons" }, pause(!pauseState(queue)), queue.backoff > 0 && retryNow(name)),
+      h(
+        "div",
+        { class: "buttons" },
+        pause(!pauseState(queue)),
+        queue.backoff > 0 && retryNow(name),
+        queue.stopped > 0 && continueStopped(name),
+      ),
 
       h(
         "section",
@@ -719,7 +744,9 @@ const nameList = (names) => names.join(", ");
 const unread = (job) => job.unread.length > 0 && h("small", {}, ` unread: ${nameList(job.unread)}`);
 
 const hasSucceededLate = (job) => job.reason_code === "succeeded-late";
+const isStopped = (job) => job.reason_code === "steps-changed";
 const isCleanedUp = (job) => job.state === "dead" && job.cleanup?.state === "done" && !hasSucceededLate(job);
+const neverExpires = (job) => job.state === "dead" && !job.cleanup && !Number(job.remaining_ms);
 const listedState = (job) => (isCleanedUp(job) ? "cleaned-up" : job.state);
 const cleanupState = ({ cleanup }) => cleanup && [link("job", cleanup.id), " ", jobState(cleanup.state)];
 
@@ -741,7 +768,8 @@ function stateColumns(selected, jobs) {
   if (selected === "dead") return [["Payload", payloadStart], lastError];
 
   const waitsFor = ["Waits for", (job) => nameList(job.waiting_for)];
-  if (selected === "needs-decision") return [waitsFor];
+  if (selected === "needs-decision")
+    return [["Waits for", (job) => [nameList(job.waiting_for), isStopped(job) && " (not replayed)"]]];
   if (["sleeping", "waiting"].includes(selected))
     return [waitsFor, [REMAINING_LABELS[selected], (job) => left(job.remaining_ms), null, "remaining_ms"]];
 
@@ -820,9 +848,10 @@ function jobActions(jobs, selection, queue, selected) {
         message: (_, ids) => ({ queue: name, ids, require_read: true }),
         shell: () => command("queue redrive", ["--require-read"], [name, ...ids]),
         past: "retried",
-        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, or a newer job has the same key`,
+        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, was overtaken, or a newer job has its key`,
       }),
-    (!ENDED.includes(selected) || (selected === "dead" && jobs.some(needsCleanup))) &&
+    (!ENDED.includes(selected) ||
+      (selected === "dead" && jobs.some((job) => needsCleanup(job) || neverExpires(job)))) &&
       act("Cancel", {
         confirmLabel: "Cancel jobs",
         harmful: true,
@@ -951,6 +980,9 @@ function stepTime(step) {
 const sentValue = ({ value, value_size: bytes }) =>
   value && h("div", {}, preview(value, "", "value"), valueSize(value) < bytes && "…");
 
+const droppedValue = ({ name, outcome, value, age_ms: age }) =>
+  h("div", {}, `${name}, ${outcome.replace("-", " ")}, `, ago(age), ": ", h("code", {}, value));
+
 const jobTitle = ({ id, key }) => (key ? `${id} (${key})` : id);
 
 const runNowButton = (job) =>
@@ -992,15 +1024,16 @@ function cancelEffect(job, cleanupQueue) {
     const effect = isRunning ? "Its worker is asked to stop." : "It can never be retried.";
     return `${effect} It gets a cleanup in ${cleanupQueue}.`;
   }
+  if (neverExpires(job)) return "It can never be retried. Its steps are not undone.";
   return isRunning
     ? "Its worker is asked to stop. If you force it, the job ends now and the worker's result is refused."
     : "No worker will get it.";
 }
 
-/** Cancelling a dead job starts its cleanup, or dismisses a job that its cleanup has not put right. */
+/** Cancelling a dead job starts its cleanup, or dismisses the job. */
 function canCancelDead(job, cleanupQueue) {
   if (listedState(job) !== "dead") return false;
-  return job.cleanup ? ["done", "cancelled"].includes(job.cleanup.state) : Boolean(cleanupQueue);
+  return job.cleanup ? ["done", "cancelled"].includes(job.cleanup.state) : Boolean(cleanupQueue) || neverExpires(job);
 }
 
 function cancelButton(job, cleanupQueue) {
@@ -1051,6 +1084,7 @@ const job = {
         ["Cleanup of", job.ended && [link("job", job.ended.id), `, which ${CAUSES[job.ended.cause]}`]],
         ["Waits for", nameList(job.waiting_for)],
         ["Unread values", nameList(job.unread)],
+        ["Dropped values", job.dropped_values.length ? job.dropped_values.map(droppedValue) : ""],
         ["Payload", preview(job.payload, job.payload_bytes, "payload") || payloadStart(job)],
         ["Result", preview(job.result, job.result_bytes, "result")],
         ["Reason", job.reason],
@@ -1058,13 +1092,17 @@ const job = {
         ["Schedule", schedule && link("schedule", schedule)],
         ["Tick", tick && exactTime(tick)],
         ["Enqueued", ago(job.age_ms)],
-        [remainingLabel, Number(job.remaining_ms) ? left(job.remaining_ms) : ""],
+        [
+          remainingLabel,
+          Number(job.remaining_ms) ? left(job.remaining_ms) : neverExpires(job) ? "until you decide" : "",
+        ],
       ]),
       h(
         "div",
         { class: "buttons" },
         job.state === "dead" && !job.cleanup && retryButton(job),
         job.state === "backoff" && retryNow(job.queue, job.id),
+        isStopped(job) && continueStopped(job.queue, job.id),
         ["scheduled", "snoozed", "sleeping"].includes(job.state) && runNowButton(job),
         (isOpen || canCancelDead(job, cleanupQueue)) && cancelButton(job, cleanupQueue),
       ),
@@ -1081,7 +1119,7 @@ const job = {
               key: (step) => step.name,
               columns: [
                 ["Step", (step) => [step.key ? link("once", recordName(step), step.name) : step.name, sentValue(step)]],
-                ["State", (step) => state(...stepState(step))],
+                ["State", (step) => [state(...stepState(step)), step.error && h("pre", {}, step.error)]],
                 ["Attempts", (step) => step.attempts],
                 ["Time", stepTime],
               ],

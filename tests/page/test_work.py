@@ -9,7 +9,7 @@ import traffic
 from conftest import Browser
 from dialogs import close_dialog, closed, submit
 from launch import until
-from members import HOUR, Member
+from members import HOUR, ApiError, Member
 from test_access import BOB, guard, opened
 from test_actions import dead_jobs, details_url, enqueue
 from test_truth import REFUSED
@@ -146,6 +146,48 @@ def test_an_unknown_step_is_named_by_its_job_and_decided_there(member, browser, 
     expect(page.get_by_role("dialog")).not_to_contain_text("mail@")
     submit(page)
     expect(page.locator("#open .lead")).to_contain_text("ready")
+
+
+def charged_job(member):
+    enqueue(member, "checkouts", {"key": "order-7"})
+    job = traffic.receive_checkout(member, "worker-1")
+    member.call("idempotency:complete", **traffic.begin_step(member, job, "charge"))
+    return job
+
+
+def test_a_job_whose_step_was_renamed_is_a_problem_until_it_is_continued(member, browser, shot):
+    job = charged_job(member)
+    member.call("queues:nack", id=job["id"], token=job["token"], delay_ms=0)
+    job = traffic.receive_checkout(member, "worker-2")
+    with pytest.raises(ApiError):
+        traffic.begin_step(member, job, "pay")
+    member.call("queues:release", id=job["id"], token=job["token"])
+
+    page = browser.open(member.url, details_url("now", "job", job["id"]))
+    expect(page.locator(".problems li")).to_have_text([re.compile("checkouts.*1 stopped job")])
+    expect(fact(page, "Reason")).to_contain_text("keep its old name")
+    shot(page, "stopped-job")
+
+    actions(page).get_by_text("Continue").click()
+    submit(page)
+    expect(page.get_by_role("dialog")).to_contain_text("1 job will continue.")
+    until(lambda: member.get("jobs", id=job["id"])["job"]["state"] == "ready", "the job is ready")
+
+
+def test_a_charged_dead_job_stays_and_shows_its_failure_and_dropped_values(member, browser, shot):
+    job = charged_job(member)
+    member.call("idempotency:fail", **traffic.begin_step(member, job, "ship"), final={"body": "no such street"})
+    member.call("queues:nack", id=job["id"], token=job["token"], dead=True)
+    for amount in "4900", "5100":
+        member.call("jobs:send", id=job["id"], name="paid", value=amount)
+
+    page = browser.open(member.url, details_url("now", "job", job["id"]))
+
+    expect(fact(page, "Stored")).to_have_text("until you decide")
+    expect(fact(page, "Dropped values")).to_have_text(re.compile("paid, conflict, .*5100"))
+    expect(page.locator("#steps")).to_contain_text("no such street")
+    expect(actions(page)).to_have_text(["Retry", "Cancel"])
+    shot(page, "staying-job")
 
 
 def test_a_refused_repeat_does_not_hide_the_attempt_before_it(member, browser, shot):
