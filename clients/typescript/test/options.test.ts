@@ -139,6 +139,12 @@ test("an option or an argument that would have no effect is refused", async () =
   await refuses(() => client.counter("a", { max: 1 }), /add\(by, \{ min, max \}\)/);
   await refuses(() => client.pool("a", 1), /create\(size\)/);
   await refuses(() => client.schedule("a", "@daily", "b"), /put\(calendar/);
+  await refuses(() => (tenure as any).stopSignal({ signals: ["SIGHUP"] }), /names of signals/);
+
+  await using held = await client.lock("no-options");
+  await refuses(() => held.release({ after: "1s" }), /^after: release has no options/);
+  await refuses(() => held.check({ remote: true }), /^remote: /);
+  await refuses(() => held.session.end({ keepLocks: true }), /^keepLocks: /);
 });
 
 test("a merge needs to know which payload wins, unless there is none or it is a schedule's", async () => {

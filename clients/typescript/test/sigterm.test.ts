@@ -40,7 +40,7 @@ test("without a handler, all workers finish their jobs, and the signal then ends
   assert.equal((await job.status()).state, "done");
 });
 
-test("a second signal ends the program at once", async () => {
+test("a second signal cuts off no job", async () => {
   const code = `
     void client.worker("idle", hold).then(() => console.log("stops"));
     await client.worker("twice", hold);`;
@@ -49,8 +49,9 @@ test("a second signal ends the program at once", async () => {
   program.kill("SIGTERM");
   await program.says("stops");
   program.kill("SIGTERM");
+  await client.put("twice", "");
 
-  assert.deepEqual([await program.ended, (await job.status()).state], ["SIGTERM", "leased"]);
+  assert.deepEqual([await program.ended, (await job.status()).state], ["SIGTERM", "done"]);
 });
 
 test("a job that outlasts the grace period is logged", async () => {

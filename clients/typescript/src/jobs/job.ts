@@ -14,7 +14,7 @@ import { truncate } from "../once/failures.js";
 import type { WorkOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { isUndecided } from "../once/settle.js";
-import type { Rest } from "../transport/arguments.js";
+import { type Rest, refuseOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, notAfterNow } from "../transport/clock.js";
 import { brand } from "../transport/copies.js";
@@ -205,7 +205,8 @@ export class Job {
   }
 
   /** Throws a `LostError` if `isLost` is true. */
-  check(): void {
+  check(...rest: []): void {
+    refuseOptions("check", rest);
     if (this.isLost) throw this.cancellation.noticeLoss();
   }
 

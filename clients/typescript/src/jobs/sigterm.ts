@@ -15,7 +15,7 @@ const sigterm = shared("sigterm", { workers: 0, stop: new AbortController(), lis
 /** Runs a worker with a signal that is aborted by a SIGTERM that the program does not handle. */
 export async function stoppingAtSigterm<T>(run: (signal: AbortSignal) => Promise<T>): Promise<T> {
   // This listener comes first, because one that was added with `once` is gone after its call.
-  if (sigterm.workers === 0) process.prependOnceListener("SIGTERM", sigterm.listener);
+  if (sigterm.workers === 0) process.prependListener("SIGTERM", sigterm.listener);
   sigterm.workers += 1;
 
   try {
@@ -26,9 +26,12 @@ export async function stoppingAtSigterm<T>(run: (signal: AbortSignal) => Promise
   }
 }
 
-/** It has already been removed, so a second signal has its usual effect. */
+/** A second signal changes nothing: a wrapper such as `npm start` may send each one twice. */
 function onSigterm(): void {
-  if (process.listenerCount("SIGTERM") > 0) return;
+  if (sigterm.stop.signal.aborted) return;
+
+  // This listener must not keep a later signal from ending a program that has handled the first.
+  if (process.listenerCount("SIGTERM") > 1) return void process.off("SIGTERM", sigterm.listener);
 
   noteStopping();
   sigterm.stop.abort(new DOMException("the process got SIGTERM", "AbortError"));

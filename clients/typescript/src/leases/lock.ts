@@ -12,7 +12,7 @@
 
 import { randomInt } from "node:crypto";
 
-import { checkOptions, type KnownOptions } from "../transport/arguments.js";
+import { checkOptions, type KnownOptions, refuseOptions } from "../transport/arguments.js";
 import type { Body, Calls, SendOptions } from "../transport/calls.js";
 import { currentOwner, currentWork, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
@@ -195,7 +195,8 @@ export class LockGuard implements AsyncDisposable {
   /**
    * Throws a `LostError` if the lock is lost. Reads the clock, so it is correct even after a pause.
    */
-  check(): void {
+  check(...rest: []): void {
+    refuseOptions("check", rest);
     this.#owner?.noteCheck();
     const reason = this.#lostReason();
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
@@ -204,7 +205,8 @@ export class LockGuard implements AsyncDisposable {
   /**
    * Releases the lock. Throws a `LostError` if it was lost before: another caller may have held it.
    */
-  async release(): Promise<void> {
+  async release(...rest: []): Promise<void> {
+    refuseOptions("release", rest);
     if (this.#releasing) return;
 
     const reason = await this.#releaseOnce({});

@@ -20,7 +20,7 @@ import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
 import { basename } from "node:path";
 
-import type { KnownOptions } from "../transport/arguments.js";
+import { type KnownOptions, refuseOptions } from "../transport/arguments.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
 import { brand, shared } from "../transport/copies.js";
@@ -207,7 +207,8 @@ export class Session implements AsyncDisposable {
   }
 
   /** Throws a `LostError` if the session is lost. Reads the clock. */
-  check(): void {
+  check(...rest: []): void {
+    refuseOptions("check", rest);
     this.#lease.check();
   }
 
@@ -215,7 +216,8 @@ export class Session implements AsyncDisposable {
    * Ends the session and releases what it holds. If no server can be reached, the client keeps
    * trying in the background. This then throws, unless the session was already lost.
    */
-  async end(): Promise<void> {
+  async end(...rest: []): Promise<void> {
+    refuseOptions("end", rest);
     if (this.isLost) return this.endEventually();
 
     this.close();

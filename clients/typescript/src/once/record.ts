@@ -8,6 +8,7 @@
 
 import { Lease, refuseIfAbandoned, renewIfLate } from "../leases/lease.js";
 import { renewalThread } from "../leases/renewal-thread.js";
+import { refuseOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
 import { currentOwner, withParentJob } from "../transport/context.js";
@@ -273,7 +274,8 @@ export class Attempt {
    * Throws a `LostError` if the attempt is lost. Reads the clock, so it is correct even after a
    * pause.
    */
-  check(): void {
+  check(...rest: []): void {
+    refuseOptions("check", rest);
     this.#owner?.noteCheck();
     this.#lease.check();
   }

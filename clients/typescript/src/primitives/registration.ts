@@ -13,6 +13,7 @@
 import { randomUUID } from "node:crypto";
 
 import { truncate } from "../once/failures.js";
+import { refuseOptions } from "../transport/arguments.js";
 import { type Body, type CallOptions, type Calls, isDisruption } from "../transport/calls.js";
 import { tenureCommand } from "../transport/commands.js";
 import { NoResponseError } from "../transport/connections.js";
@@ -97,7 +98,8 @@ export class Registration implements AsyncDisposable {
    * To shut down cleanly, deregister, wait a few seconds until all callers have noticed, and then
    * finish the open requests.
    */
-  async deregister(): Promise<void> {
+  async deregister(...rest: []): Promise<void> {
+    refuseOptions("deregister", rest);
     this.#stop.abort();
     try {
       await this.#calls.release("/v1/services:deregister", this.#name);

@@ -5,7 +5,7 @@
 
 import { Lease, refuseIfAbandoned, renewIfLate } from "../leases/lease.js";
 import { type Id, idText } from "../once/keys.js";
-import { type KnownOptions, optionsOf } from "../transport/arguments.js";
+import { type KnownOptions, optionsOf, refuseOptions } from "../transport/arguments.js";
 import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
 import { currentOwner, currentScope, outsideScope, outsideWork } from "../transport/context.js";
@@ -128,7 +128,8 @@ export class Reservation {
   }
 
   /** Throws a `LostError` if the units may have gone to another caller. Reads the clock. */
-  check(): void {
+  check(...rest: []): void {
+    refuseOptions("check", rest);
     if (this.confirmed) return;
     this.#owner?.noteCheck();
     this.#lease.check();

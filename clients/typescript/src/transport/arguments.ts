@@ -79,6 +79,12 @@ export function refuseSurplus(call: string, surplus: unknown[], hint: string): v
   }
 }
 
+/** For a call without options. Other arguments pass, because a listener gets those of its event. */
+export function refuseOptions(call: string, [first]: unknown[]): void {
+  const [name] = typeOf(first) === "Object" ? Object.keys(first as object) : [];
+  if (name !== undefined) throw new InvalidError(`${name}: ${call} has no options`);
+}
+
 /** Refuses a protection that is named, but has no value, as in `group: order.costumer`. */
 export function refuseMissing<O extends object>(options: O, name: keyof O & string): void {
   if (!(name in options) || (options[name] !== undefined && options[name] !== null)) return;

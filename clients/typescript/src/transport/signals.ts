@@ -1,6 +1,7 @@
 // Helpers for `AbortSignal` and timers.
 
 import { setMaxListeners } from "node:events";
+import { constants } from "node:os";
 import { types } from "node:util";
 
 import { shared } from "./copies.js";
@@ -93,6 +94,11 @@ export type EndSignal = "SIGTERM" | "SIGINT" | "SIGHUP" | "SIGQUIT" | "SIGBREAK"
  * or SIGINT (Ctrl-C). A second one ends the process at once, as usual.
  */
 export function stopSignal(...names: EndSignal[]): AbortSignal {
+  // Node.js accepts a listener for any name, and would never call it.
+  if (names.some((name) => name !== "SIGBREAK" && !Object.hasOwn(constants.signals, name))) {
+    throw new InvalidError('stopSignal takes only the names of signals, as in stopSignal("SIGTERM", "SIGHUP")');
+  }
+
   const stop = new AbortController();
   const wanted = names.length > 0 ? names : (["SIGTERM", "SIGINT"] as const satisfies EndSignal[]);
   const end = (name: string) => {
