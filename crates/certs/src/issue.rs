@@ -408,5 +408,10 @@ mod tests {
         std::fs::write(&cert, other.client("a", Duration::from_secs(60)).unwrap().cert).unwrap();
         assert!(certs.revoke(&list, &cert).unwrap_err().to_string().contains("own authority"));
         assert!(revoked.add(&list, b"nothing").is_err());
+
+        let der: Vec<crate::CertificateRevocationListDer<'_>> =
+            tenure_text::pem(&std::fs::read(&list).unwrap()).unwrap();
+        revoked.add(&list, &der[0]).unwrap();
+        assert!(revoked.add(&list, &der[0].repeat(2)).unwrap_err().contains("one list in DER"));
     }
 }

@@ -173,8 +173,15 @@ pub struct RevocationList(HashSet<CertId>);
 impl RevocationList {
     /// Adds the lists in a file: several in PEM, or one in DER.
     pub fn add(&mut self, file: &Path, bytes: &[u8]) -> Result<(), String> {
-        let lists =
+        let lists: Vec<CertificateRevocationListDer<'_>> =
             if tenure_text::is_pem(bytes) { blocks(file, bytes)? } else { vec![bytes.into()] };
+        if lists.iter().any(|list| elements(list).is_none_or(|found| found.len() != 1)) {
+            return Err(format!(
+                "{} holds no revocation list that can be read whole: give one list in DER, or \
+                 any number in PEM",
+                file.display()
+            ));
+        }
         if lists.is_empty() {
             return Err(format!("{} holds no revocation list: the file has none", file.display()));
         }

@@ -71,12 +71,21 @@ pub fn is_pem(file: &[u8]) -> bool {
 /// in, and the parser only sees a block at the start of a line.
 pub fn pem<T: PemObject>(file: &[u8]) -> Result<Vec<T>, String> {
     let text = decode_lossy(file);
+    // Both DER and UTF-16 have bytes below a tab, and the parser would take them for a comment.
+    if text.contains(|character| character < '\t') {
+        return Err("a part of it is binary, or text in another encoding: convert each part to \
+            PEM in UTF-8 before you join them"
+            .to_owned());
+    }
+
     let blocks = <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes());
     let blocks = blocks
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| format!("a block cannot be read ({error}): {WHOLE_LINES}"))?;
 
-    // OpenSSL writes parameters before some keys, and TLS has no use for them.
+    // A word processor replaces dashes. OpenSSL writes parameters before some keys, and TLS has no
+    // use for them.
+    let text = text.replace(|character: char| !character.is_ascii(), "-");
     let marks = |word: &str| {
         let labels = text.split(word).skip(1).filter_map(|rest| rest.split('-').next());
         labels.filter(|label| !label.ends_with(" PARAMETERS")).count()
@@ -92,8 +101,8 @@ pub fn pem<T: PemObject>(file: &[u8]) -> Result<Vec<T>, String> {
     Ok(blocks.into_iter().filter_map(|(kind, der)| T::from_pem(kind, der)).collect())
 }
 
-const WHOLE_LINES: &str = "each `-----BEGIN` and `-----END` must be alone on its line, with no \
-    spaces or byte order mark before it";
+const WHOLE_LINES: &str = "each `-----BEGIN` and `-----END` must be alone on its line, with \
+    plain dashes, and no spaces or byte order mark before it";
 
 #[cfg(test)]
 mod tests {
@@ -146,6 +155,7 @@ mod tests {
             format!("\u{feff}{LIST}"),
             format!("  {LIST}"),
             LIST.replacen('-', "", 1),
+            LIST.replace("-----", "\u{2014}\u{2013}"),
             LIST.replace("X509 CRL", "CRL"),
             LIST.replace("-----END X509 CRL-----\n", ""),
         ] {
@@ -153,5 +163,16 @@ mod tests {
         }
 
         assert!(count_lists(format!("{}{LIST}", LIST.trim_end())).is_err());
+    }
+
+    #[test]
+    fn a_file_with_a_part_in_another_encoding_is_refused() {
+        for part in [as_utf16(LIST), vec![0x30, 0x03, 0x02, 0x01, 0x01]] {
+            let error = count_lists([LIST.as_bytes(), &part].concat()).unwrap_err();
+
+            assert!(error.contains("another encoding"), "{error}");
+        }
+
+        assert!(count_lists([as_utf16(LIST), LIST.into()].concat()).is_err());
     }
 }

@@ -536,6 +536,9 @@ async fn purge(client: &Client, request: v1::PurgeRequest) -> Result<v1::SweepRe
     let mut count = 0;
     loop {
         let part = client.change(request.clone()).await;
+        if part.is_err() && count > 0 {
+            err!("note: {count} other jobs are already deleted");
+        }
         let part = part.map_err(|error| with_cancel_hint(error, &request))?;
         count += part.count;
         if part.next.is_empty() {

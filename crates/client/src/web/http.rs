@@ -623,7 +623,9 @@ impl Rejection {
                 refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason)
                     .fact("original_status", status)
             }
-            Some(Code::Invalid) => Self::malformed(error.to_string()),
+            Some(Code::Invalid) if !is_from_older_server(error) => {
+                Self::malformed(error.to_string())
+            }
             code => {
                 // Only log the details: the HTTP client must not see internal addresses and host
                 // names.
@@ -1013,6 +1015,11 @@ fn number(text: &str) -> Option<String> {
     })
 }
 
+/// Whether a server has refused a field of this client. A new key would not help.
+fn is_from_older_server(error: &Error) -> bool {
+    error.reason().contains("or upgrade the server")
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use std::collections::BTreeSet;
@@ -1027,6 +1034,21 @@ pub(super) mod tests {
         for wrong in [r#""open"#, r#""a" b"#, r#""a\n""#] {
             assert_eq!(unquoted(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn an_older_server_is_not_blamed_on_the_key() {
+        let status = |message: &str| {
+            let problem =
+                Problem { code: Code::Invalid, message: message.to_owned(), ..Problem::default() };
+            Rejection::of(&Error::Refused(Box::new(problem))).status
+        };
+
+        assert_eq!(status("key: it is too long"), StatusCode::BAD_REQUEST);
+        assert_eq!(
+            status("release 0.1.0 does not know field 15: omit it, or upgrade the server"),
+            StatusCode::SERVICE_UNAVAILABLE
+        );
     }
 
     /// The examples with which the clients of all languages are tested.
