@@ -53,6 +53,49 @@ def lead(a: Args) -> Any:
     return client.leader(a["name"], a["value"], ttl=ttl, wait=wait).acquire()
 
 
+class Block:
+    """The block of a lock, which a thread keeps open."""
+
+    def __init__(self, a: Args) -> None:
+        self.may_end = threading.Event()
+        self.entered: Future[int] = Future()
+        self.ended: Future[None] = Future()
+
+        outer = made[a["inside"]].context.copy() if "inside" in a else contextvars.Context()
+        threading.Thread(target=outer.run, args=(self.hold, a), daemon=True).start()
+        self.token = self.entered.result()
+
+    def hold(self, a: Args) -> None:
+        try:
+            with client.lock(a["name"], ttl=a["ttl_ms"] / 1000) as held:
+                self.context = contextvars.copy_context()
+                self.entered.set_result(held.token)
+                self.may_end.wait()
+            self.ended.set_result(None)
+        except Exception as error:
+            (self.ended if self.entered.done() else self.entered).set_exception(error)
+
+    def end(self) -> None:
+        self.may_end.set()
+        self.ended.result()
+
+
+def write_unnamed(a: Args) -> None:
+    """A write that does not name its lock."""
+    writer = tenure.Client() if a.get("other_client") else client_of(a)
+    key, value, fence = a["key"], a["value"], not a.get("unfenced")
+
+    how = a.get("how", "put")
+    if how == "delete":
+        writer.delete(key, fence=fence)
+    elif how == "update":
+        writer.update(key, lambda text: value, fence=fence)
+    elif how == "txn":
+        writer.transaction(tenure.Transaction().put(key, value), fence=fence)
+    else:
+        writer.put(key, value, fence=fence)
+
+
 class Warnings(logging.StreamHandler):  # type: ignore[type-arg]
     """Prints the client's warnings and errors, and keeps them for `log.warnings`."""
 
@@ -82,6 +125,8 @@ class Campaign:
         self.options: Args = {
             "value": a["value"],
             "ttl": a["ttl_ms"] / 1000,
+            "priority": a.get("priority", 0),
+            "lock_delay": a.get("lock_delay_ms", 0) / 1000,
             "stop": self.stop,
             "on_stuck": self.stuck.append,
         }
@@ -100,32 +145,44 @@ class Campaign:
 
     def work(self, term: tenure.Term) -> Any:
         with self.recording(term.token) as state:
-            while self.finishes.empty():
+            while (finish := self.next_finish()) is None:
                 if "writes" in self.a:
                     with contextlib.suppress(tenure.TenureError):
-                        client.put(self.a["writes"], str(term.token), lock=term)
+                        client.put(self.a["writes"], str(term.token))
 
                 if state["told"]:
                     time.sleep(0.1)
                 state["told"] = term.wait_lost(0.1)
                 if state["told"] and not self.a.get("lingers"):
                     return None
-            return self.finish()
+            return finish.get("result")
 
     @contextlib.contextmanager
     def recording(self, token: int) -> Iterator[Args]:
         state = {"token": token, "told": False, "running": True}
+        self.context = contextvars.copy_context()
         self.terms.append(state)
         try:
             yield state
         finally:
             state["running"] = False
 
-    def finish(self) -> Any:
+    def next_finish(self) -> Optional[Args]:
+        """Obeys a `campaign.finish`. Returns its arguments if the work must return."""
+        if self.finishes.empty():
+            return None
+
         a = self.finishes.get()
         if "error" in a:
             raise WorkError(a["error"])
-        return a.get("result")
+        if "put" not in a:
+            return a
+
+        try:
+            client.put(a["put"], "x", timeout=1)
+        except tenure.TenureError as error:
+            raise WorkError("the plan was not written") from error
+        return None
 
     def state(self) -> Any:
         return {"terms": self.terms, "stuck": len(self.stuck), "ended": self.result.done()}
@@ -140,17 +197,17 @@ class AsyncCampaign(Campaign):
 
     async def work(self, term: Any) -> Any:
         with self.recording(term.token) as state:
-            while self.finishes.empty():
+            while (finish := self.next_finish()) is None:
                 try:
                     if "writes" in self.a:
                         with contextlib.suppress(tenure.TenureError):
-                            await self.client.put(self.a["writes"], str(term.token), lock=term)
+                            await self.client.put(self.a["writes"], str(term.token))
                     await asyncio.sleep(0.1)
                 except asyncio.CancelledError:
                     state["told"] = True
                     if not self.a.get("lingers"):
                         raise
-            return self.finish()
+            return finish.get("result")
 
 
 def timeout(a: Args) -> Optional[float]:
@@ -994,6 +1051,8 @@ def settings(a: Args) -> Following:
         return text
 
     source = client_of(a)
+    if "timeout_ms" in a:
+        source = tenure.Client(namespace=a.get("namespace"), timeout=timeout(a))
     start = functools.partial(
         source.settings,
         a["name"],
@@ -1062,6 +1121,7 @@ def find(a: Args) -> Any:
 CALLS: Dict[str, Callable[[Args], Any]] = {
     "session": session,
     "lock": lock,
+    "locked.begin": Block,
     "leader": lead,
     "campaign": lambda a: AsyncCampaign(a) if a.get("async") else Campaign(a),
     "log.warnings": Warnings().count,
@@ -1113,6 +1173,8 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "lock.wait_lost": lambda it, a: it.wait_lost(),
     "lock.release": lambda it, a: it.release(),
     "lock.put": put_under,
+    "locked.end": lambda it, a: it.end(),
+    "fenced.put": lambda it, a: it.context.copy().run(write_unnamed, a),
     "leader.state": lambda it, a: {"lost": it.lost},
     "leader.resign": lambda it, a: it.release(),
     "leader.put": put_under,

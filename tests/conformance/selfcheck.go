@@ -200,7 +200,7 @@ type expectedBug struct {
 // replicaBugs show after forced releases.
 var replicaBugs = []expectedBug{
 	{bug{description: "a write does not require its lock", file: "_primitives/kv.py",
-		from: "session.id\n    if lock is not None:", to: "session.id\n    if False:"},
+		from: "locks = named + enclosing", to: "locks = named"},
 		"a stale write was accepted"},
 	{bug{description: "a campaign ends at its first loss", file: "_leases/campaign.py",
 		from: "if release is Release.LOST:", to: "if False:"},

@@ -4,6 +4,6 @@ import tenure
 from shop import compute_report
 
 tenure.exit_on_sigterm()
-with tenure.lock("report", wait=60) as held:
+with tenure.lock("report", wait=60):
     report = compute_report(sys.argv[1])
-    tenure.put("report", report, lock=held)
+    tenure.put("report", report)  # refused if the lock was lost

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import builtins
+import contextlib
 import logging
 import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Callable, List, Optional
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -98,6 +101,72 @@ def test_an_error_in_an_outage_ends_only_the_term_unless_the_call_is_stopped(
     network.intercept = refuse_release
     with pytest.raises(KeyError, match="1" if is_stopped else "2"):
         client.run_as_leader(name, work, ttl=LONG, stop=stop)
+
+
+def chained(error: Exception, **links: object) -> Exception:
+    for link, value in links.items():
+        setattr(error, f"__{link}__", value)
+    return error
+
+
+OUTAGE = tenure.UnavailableError("no server")
+
+
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        (OUTAGE, True),
+        (tenure.LimitError({"code": "RATE_LIMITED"}), True),
+        (chained(KeyError(), cause=chained(OSError(), context=OUTAGE)), True),
+        (chained(KeyError(), context=OUTAGE, suppress_context=True), False),
+        (tenure.LimitError({"code": "QUOTA"}), False),
+        (TimeoutError(), False),
+    ],
+)
+def test_an_error_of_an_outage_ends_only_the_term_even_if_the_lease_lasts(
+    client: tenure.Client, name: str, error: Exception, is_outage: bool
+) -> None:
+    work = Mock(side_effect=[error, "done"])
+
+    with contextlib.nullcontext() if is_outage else pytest.raises(type(error)):
+        assert client.run_as_leader(name, work, ttl=LONG) == "done"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs exception groups")
+def test_an_outage_is_found_in_a_group_of_errors(client: tenure.Client, name: str) -> None:
+    group = vars(builtins)["ExceptionGroup"]("tasks", [OUTAGE])
+
+    assert client.run_as_leader(name, Mock(side_effect=[group, "done"]), ttl=LONG) == "done"
+
+
+def test_an_outage_before_the_call_excuses_no_error(client: tenure.Client, name: str) -> None:
+    try:
+        raise tenure.UnavailableError("no server")
+    except tenure.UnavailableError:
+        with pytest.raises(KeyError):
+            client.run_as_leader(name, Mock(side_effect=[KeyError(), "done"]), ttl=LONG)
+
+
+def test_the_pause_after_an_outage_doubles_up_to_the_ttl_until_a_term_lasts() -> None:
+    pauses = [0.0]
+    for lasted in (0, 0, 1, 0, 0, 0, 3):
+        pauses.append(campaign.pause_after_outage(pauses[-1], lasted, ttl=3))
+
+    assert pauses[1:] == [0.25, 0.5, 1, 2, 3, 3, 0.25]
+
+
+def test_a_stop_ends_the_pause_after_an_outage(
+    client: tenure.Client, name: str, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(campaign, "TERM_PAUSE_MIN", LONG)
+    stop, work = threading.Event(), Mock(side_effect=OUTAGE)
+
+    with ThreadPoolExecutor(1) as thread:
+        call = thread.submit(client.run_as_leader, name, work, ttl=LONG, stop=stop)
+        until(lambda: work.called and client.get_leader(name) is None, "the step-down")
+        stop.set()
+
+        assert (call.result(SOON), work.call_count) == (None, 1)
 
 
 @pytest.mark.parametrize("loop", ["wait_lost", "lost", "check"])
@@ -225,7 +294,7 @@ def test_a_loss_cancels_the_task_and_the_next_term_waits_for_it(server: Server, 
             skip(LONG)
             await asyncio.Event().wait()
         finally:
-            await client.put(name, "cleanup")
+            await client.put(name, "cleanup", fence=False)
             events.append("ended")
         return "not cancelled"
 

@@ -47,7 +47,7 @@ def test_a_follower_has_the_leader_and_knows_when_there_is_none(
     assert follower.value is None
 
 
-def test_a_follower_without_a_default_fails_with_its_first_read(reserved: str) -> None:
+def test_a_follower_fails_with_its_first_read(reserved: str) -> None:
     with tenure.Client(reserved, timeout=0.1) as away:
         with pytest.raises(tenure.UnavailableError, match="follow_leader"):
             away.follow_leader("scheduler")
@@ -349,14 +349,19 @@ def test_a_follower_reads_the_password_file_again(
 
 
 def test_the_password_file_is_read_again_even_if_no_login_is_refused(
-    reserved: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: tenure.Client, reserved: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    last = tmp_path / "last"
+    client.settings(name, 0, file=last).close()
     file = tmp_path / "password"
     file.write_text("old secret")
     monkeypatch.setenv("TENURE_PASSWORD_FILE", str(file))
     login = "Basic " + base64.b64encode(b"ann:new secret").decode()
 
-    with tenure.Client(reserved, user="ann", timeout=0.1) as away, away.settings("limit", 0):
+    with (
+        tenure.Client(reserved, user="ann", timeout=0.1) as away,
+        away.settings(name, 0, file=last),
+    ):
         file.write_text("new secret")
 
         until(lambda: away._core._headers["authorization"] == login, "the new password")

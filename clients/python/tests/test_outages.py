@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import json
 import sys
 from typing import Any, List, Optional
 from unittest.mock import Mock
@@ -12,7 +13,9 @@ import flask
 import pytest
 import tenure
 from conftest import Network
+from pages import ROOT
 from patience import LONG, skip, until
+from tenure._transport.errors import TlsRefusedError, is_outage, refused
 from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse
 from test_queue import read_job, working
 
@@ -280,3 +283,20 @@ def test_a_worker_survives_the_start_of_access_control(
     network.intercept = intercept
     assert deliver(client, name, lambda job: None)["state"] == "done"
     assert not refusals
+
+
+def test_all_clients_agree_on_what_an_outage_is() -> None:
+    table = json.loads((ROOT / "tests/conformance/outages.json").read_text())
+    errors = {
+        "unavailable": tenure.UnavailableError(),
+        "unknown": tenure.UnknownError(),
+        "certificate": TlsRefusedError(),
+        "lost": tenure.LostError(),
+        "invalid": tenure.InvalidError(),
+        "foreign": TimeoutError(),
+    }
+
+    expected = {row["kind"]: row["outage"] for row in table["errors"]}
+    assert {kind: is_outage(error) for kind, error in errors.items()} == expected
+    for group, codes in table["refusals"].items():
+        assert {is_outage(refused({"code": code})) for code in codes} == {group == "outage"}

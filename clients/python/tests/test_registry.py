@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
-from typing import Any, List, Optional, Tuple
+from dataclasses import asdict, replace
+from typing import Any, Dict, List, Optional, Tuple
+from unittest.mock import Mock
 
 import pytest
 import tenure
 from conftest import Network, Server, logged, refusal
 from patience import LONG, SOON, skip, until
-from tenure._primitives import follower as _follower
 from tenure._primitives import registry as _registry
-from tenure._transport.flows import ApiRequest, NoResponse, Reply
+from tenure._transport.flows import ApiRequest, NoResponse, Pause, Reply
 
 INSTANCE = tenure.ServiceInstance("a:80", "a", 80, ["eu"], {}, 1, "passing")
 
@@ -27,18 +27,10 @@ def is_heartbeat(request: ApiRequest, service: str) -> bool:
     return request.url.endswith(":heartbeat") and json.loads(request.body)["service"] == service
 
 
-def fail_waits(network: Network, reply: Reply) -> None:
-    """Makes all long polls fail, and returns after the first one has."""
-    failures: List[ApiRequest] = []
-
-    def fail(request: ApiRequest) -> Optional[Reply]:
-        if b"wait_ms" not in request.body:
-            return None
-        failures.append(request)
-        return reply
-
-    network.intercept = fail
-    until(lambda: failures)
+def register_elsewhere(registry: tenure.Registry, *args: Any, **options: Any) -> Any:
+    """Registers an instance like another process, which ends no registration of this one."""
+    _registry._own_registrations.clear()
+    return registry.register(*args, **options)
 
 
 def test_an_instance_is_found_and_followed_until_it_deregisters(server: Server, name: str) -> None:
@@ -69,7 +61,7 @@ def test_a_registration_yields_only_to_a_newer_one(
         registry = client.registry()
         with registry.register("web", "a", 1, instance="one", ttl=1):
             backup = own_server.save()
-            registry.register("web", "a", 2, instance="one", ttl=3)
+            register_elsewhere(registry, "web", "a", 2, instance="one", ttl=3)
             until(lambda: "was replaced" in caplog.text)
         until(lambda: [one.port for one in registry.find("web")] == [2])
         client.change("services:deregister", {"service": "web", "instance": "one"})
@@ -78,9 +70,22 @@ def test_a_registration_yields_only_to_a_newer_one(
         until(lambda: [one.port for one in registry.find("web")] == [2])
 
 
+def test_registering_again_ends_the_earlier_registration_of_the_process(
+    server: Server, client: tenure.Client, name: str, network: Network
+) -> None:
+    with tenure.Client(server.address) as other, other.registry().register(name, "a") as old:
+        client.registry().register(name, "a", weight=10, ttl=LONG)
+
+        with pytest.raises(tenure.InvalidError, match="use the newer registration"):
+            old.set_health("critical")
+
+    assert not network.calls("services:deregister")
+    assert [one.weight for one in client.registry().find(name)] == [10]
+
+
 def test_an_old_process_leaves_its_successor_alone(client: tenure.Client, name: str) -> None:
     old = client.registry().register(name, "a", 80, ttl=LONG)
-    client.registry().register(name, "a", 80, ttl=LONG)
+    register_elsewhere(client.registry(), name, "a", 80, ttl=LONG)
 
     old.deregister()
     old.set_health("critical", "stopping")
@@ -92,7 +97,7 @@ def test_the_health_of_an_old_process_does_not_hide_its_successor(
     client: tenure.Client, name: str
 ) -> None:
     old = client.registry().register(name, "a", 80, ttl=LONG)
-    client.registry().register(name, "a", 80, ttl=LONG)
+    register_elsewhere(client.registry(), name, "a", 80, ttl=LONG)
 
     old.set_health("critical", "stopping")
 
@@ -133,7 +138,7 @@ def test_a_standby_asks_again_before_it_repeats_a_registration(
     client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture, code: str
 ) -> None:
     client.registry().register(name, "a", 80, ttl=1)
-    newer = client.registry().register(name, "a", 80, tags=["new"], ttl=LONG)
+    newer = register_elsewhere(client.registry(), name, "a", 80, tags=["new"], ttl=LONG)
     until(lambda: logged(caplog, "was replaced"))
 
     network.intercept = lambda request: refusal(code) if ":register" in request.url else None
@@ -247,43 +252,64 @@ def test_a_lasting_outage_and_its_end_are_logged_once(
     assert logged(caplog, "cannot be renewed") == ["WARNING"]
 
 
-@pytest.mark.parametrize("returns", [True, False])
-def test_after_an_outage_an_empty_list_waits_for_the_instances(
-    client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch, returns: bool
-) -> None:
-    limits.setattr(_follower, "POLL_WAIT", 0.1)
-    limits.setattr(_registry, "RETURN_GRACE", SOON / 2)
-    own = client.registry().register(name, "a", 80, ttl=LONG)
-    sizes: List[int] = []
-    follower = client.registry().follow(name, on_change=lambda found: sizes.append(len(found)))
+class Replay:
+    """Feeds responses to the follower of a service, on a clock of its own."""
 
-    fail_waits(network, NoResponse("timed out", sent=True))
-    own.set_health("critical")
-    network.requests.clear()
-    until(lambda: len(network.calls("services:get")) >= 3)
-    assert len(follower.value) == 1
+    def __init__(self, limits: pytest.MonkeyPatch) -> None:
+        self.time = 100.0
+        limits.setattr(_registry, "now", lambda: self.time)
+        self.subscription = _registry.ServiceSubscription(Mock(), "web", [])
+        self.request: Dict[str, Any] = {}
 
-    if returns:
-        own.set_health("warning")
-    else:
-        skip(SOON / 2)
+    def sync(self, after: float, ids: str) -> str:
+        return self._play(self.subscription.read_whole, after, ids, partial=False)
 
-    until(lambda: len(sizes) == 2)
-    assert sizes == [1, int(returns)]
+    def wait(self, after: float, ids: str = "", removed: str = "") -> str:
+        step = self.subscription.await_changes
+        return self._play(step, after, ids, partial=True, removed=list(removed))
+
+    def _play(self, step: Any, after: float, ids: str, **fields: object) -> str:
+        """Each letter is the id of an instance. Returns the ids in the follower's value."""
+
+        def read(path: str, body: Dict[str, Any]) -> Any:
+            self.request = body
+            self.time += after
+            instances = [asdict(replace(INSTANCE, instance=id)) for id in ids]
+            yield Pause(0)
+            return {"header": {"revision": str(int(self.time))}, "instances": instances, **fields}
+
+        self.paused = sum(pause.seconds for pause in step(read))
+        return "".join(one.instance for one in self.subscription.current.value)
 
 
-def test_after_a_refusal_an_empty_list_is_not_held_back(
-    client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch
-) -> None:
-    limits.setattr(_follower, "POLL_WAIT", 0.1)
-    limits.setattr(_registry, "RETURN_GRACE", LONG)
-    own = client.registry().register(name, "a", 80, ttl=LONG)
-    follower = client.registry().follow(name)
+@pytest.fixture
+def replay(limits: pytest.MonkeyPatch) -> Replay:
+    replay = Replay(limits)
+    replay.sync(0, "bcd")
+    return replay
 
-    fail_waits(network, refusal("QUOTA"))
-    own.deregister()
 
-    until(lambda: follower.value == [])
+def test_a_follower_asks_only_for_changes_and_pauses_after_some(replay: Replay) -> None:
+    assert replay.wait(0, "a", removed="c") == "abd"
+    assert (replay.request["only_changes"], replay.request["after"]) == (True, 100)
+
+    assert (replay.wait(2), replay.paused) == ("abd", 0.25)
+    assert (replay.wait(2), replay.paused, replay.request["after"]) == ("abd", 0, 102)
+
+
+def test_after_a_long_outage_missing_instances_stay_for_five_seconds(replay: Replay) -> None:
+    assert replay.sync(4, "ab") == "abcd"
+    assert replay.wait(2, "c") == "abcd"
+    assert replay.wait(2, removed="ab") == "bcd"
+
+    assert replay.wait(1) == "c"
+    assert replay.request["wait_ms"] == 1000
+
+
+def test_after_a_short_failure_only_an_empty_list_is_doubted(replay: Replay) -> None:
+    assert replay.sync(1, "b") == "b"
+
+    assert [replay.sync(2, "") for _ in range(4)] == ["b", "b", "b", ""]
 
 
 def test_an_instance_is_picked_by_weight() -> None:

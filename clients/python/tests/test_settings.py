@@ -119,13 +119,8 @@ def test_settings_start_from_their_file_in_an_outage_and_catch_up(
 
 
 @pytest.mark.parametrize("damage", ["empty", "cut", "of another key", "refused"])
-def test_without_a_valid_file_an_outage_gives_the_default_and_an_error(
-    client: tenure.Client,
-    tmp_path: Path,
-    name: str,
-    damage: str,
-    caplog: pytest.LogCaptureFixture,
-    reserved: str,
+def test_without_a_valid_file_an_outage_fails_the_start(
+    client: tenure.Client, tmp_path: Path, name: str, damage: str, reserved: str
 ) -> None:
     stored_key = f"{name}-other" if damage == "of another key" else name
     file = store_last_known(client, stored_key, tmp_path)
@@ -136,11 +131,56 @@ def test_without_a_valid_file_an_outage_gives_the_default_and_an_error(
     default = [1] if damage == "refused" else 1
 
     with tenure.Client(reserved, timeout=0.1) as away:
-        settings = away.settings(name, default, file=file)
+        with pytest.raises(tenure.UnavailableError, match=r"`settings`.*the option `file`"):
+            away.settings(name, default, file=file)
 
-        assert (settings.value, settings.version, settings.stale) == (default, 0, True)
-    message = f"cannot follow setting `{name}`, so the program uses its default"
-    assert logged(caplog, message) == ["ERROR"]
+
+def test_a_start_outlasts_a_rate_limit(client: tenure.Client, name: str, network: Network) -> None:
+    publish(client, name, "100")
+    replies = iter([refusal("RATE_LIMITED"), None, *[refusal("RATE_LIMITED")] * 3])
+    network.intercept = lambda request: next(replies, None)
+
+    settings = client.settings(name, 1)
+
+    assert (settings.value, settings.stale) == (100, False)
+
+
+def test_a_start_gives_up_at_its_timeout(server: Server, name: str, network: Network) -> None:
+    network.intercept = lambda request: refusal("RATE_LIMITED")
+
+    with tenure.Client(server.address, timeout=0.2) as busy, pytest.raises(tenure.LimitError):
+        busy.settings(name, 1)
+
+
+def test_the_file_records_that_there_was_no_version(
+    client: tenure.Client, name: str, tmp_path: Path, reserved: str
+) -> None:
+    file = tmp_path / "last"
+    client.settings(name, "old default", file=file).close()
+
+    with tenure.Client(reserved, timeout=0.1) as away:
+        settings = away.settings(name, "new default", file=file)
+
+        assert (settings.value, settings.version, settings.stale) == ("new default", 0, True)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_even_a_refused_version_ends_the_record_of_no_version(
+    client: tenure.Client, name: str, tmp_path: Path, is_running: bool
+) -> None:
+    file = tmp_path / "last"
+    settings = client.settings(name, 1, file=file)
+    if not is_running:
+        settings.close()
+
+    publish(client, name, "a lot")
+    if is_running:
+        until(lambda: settings.stale, "the refusal")
+    else:
+        with pytest.raises(tenure.InvalidError, match="is refused"):
+            client.settings(name, 1, file=file)
+
+    assert not file.exists()
 
 
 @pytest.mark.parametrize("parse", [None, lambda text: sys.exit() if "lot" in text else int(text)])
@@ -317,10 +357,11 @@ def test_a_default_that_is_not_json_needs_parse(
         ({}, "[]", "expected an object like the default, found an array"),
         ({"margin": 1}, '{"margin": "0,30"}', "expected a number for `margin` .* found a string"),
         ({"eu": {"rate": 1}}, '{"eu": {"rate": null}}', "for `eu.rate` .* found null"),
-        ({"margin": 1}, '{"margni": 2}', "`margni` looks like a misspelling of `margin`"),
-        ({"eu": {"rate": 1}}, '{"eu": {"Rates": 2}}', "`eu.Rates` .* `eu.rate`.*pass `parse`"),
-        ({"margin": 1}, '{"MARGIN": 2}', "`MARGIN` looks like a misspelling of `margin`"),
-        ({"tiers": [{"rate": 1}]}, '{"tiers": [{"rate": 2}, {"rtae": 3}]}', r"`tiers\[1\].rtae`"),
+        ({"margin": 1}, '{"margni": 2}', "the field `margin` is missing"),
+        ({"limit": None}, "{}", "the field `limit` is missing"),
+        ({"eu": {"rate": 1}}, '{"eu": {"Rates": 2}}', "`eu.rate` is missing.*pass `parse`"),
+        ({"tiers": [{"rate": 1}]}, '{"tiers": [{"rate": 2}, {"rtae": 3}]}', r"`tiers\[1\].rate`"),
+        ([[{"rate": 1}]], "[[{}]]", r"`\[0\]\[0\].rate` is missing"),
         ([{"rate": 1}], "[null]", r"expected an object for `\[0\]`"),
     ],
 )
@@ -330,7 +371,34 @@ def test_without_parse_a_value_must_resemble_the_default(
     publish(client, name, content)
 
     with pytest.raises(tenure.InvalidError, match=problem):
-        client.settings(name, default)
+        client.settings(name, default, kind="record")
+
+
+@pytest.mark.parametrize(
+    ("default", "options", "problem"),
+    [
+        ({"margin": 1}, {}, "needs `parse` or a kind"),
+        ([{"rate": 1}], {}, "needs `parse` or a kind"),
+        ({"margin": 1}, {"kind": "struct"}, "kind is 'struct'"),
+        ({"margin": 1}, {"kind": "map", "parse": json.loads}, "no effect with `parse`"),
+        ([1], {"kind": "map"}, "must be an object"),
+    ],
+)
+def test_an_object_needs_exactly_one_way_to_read_it(
+    client: tenure.Client, name: str, default: object, options: Any, problem: str
+) -> None:
+    with pytest.raises(tenure.InvalidError, match=problem):
+        client.settings(name, default, **options)
+
+
+def test_a_map_has_any_keys_and_values_like_its_default(client: tenure.Client, name: str) -> None:
+    publish(client, name, '{"eu-west-2": {"share": 100}}')
+    regions = client.settings(name, {"eu-west-1": {"share": 100}}, kind="map")
+    assert list(regions.value) == ["eu-west-2"]
+
+    publish(client, name, '{"eu-west-3": {"share": "all"}}')
+
+    until(lambda: "expected a number for `eu-west-3.share`" in str(regions.error), "the refusal")
 
 
 @pytest.mark.parametrize(
@@ -340,25 +408,23 @@ def test_without_parse_a_value_must_resemble_the_default(
         (None, [1]),
         ((), [1]),
         ([1], ["one"]),
-        ([{"rate": 1}], [{"rate": 2}, {}]),
+        ({}, {"margin": 2}),
         ({"limit": None}, {"limit": 2}),
         ({"margin": 1}, {"margin": 2, "margins": 3}),
-        ({"margin": 1}, {"marginals": 2}),
-        ({"eur": 1}, {"eux": 2}),
     ],
 )
-def test_other_differences_pass_and_nothing_is_merged(
+def test_other_differences_pass(
     client: tenure.Client, name: str, default: object, value: object
 ) -> None:
     publish(client, name, json.dumps(value))
 
-    assert client.settings(name, default).value == value
+    assert client.settings(name, default, kind="record").value == value
 
 
 @pytest.mark.parametrize(
     "content, default, parse, value",
     [
-        ('{"limit": 5}\r\n', {"limit": 1}, None, {"limit": 5}),
+        ('{"limit": 5}\r\n', {}, None, {"limit": 5}),
         ("5\r\n", 1, int, 5),
         ("on", "", None, "on"),
     ],
@@ -366,6 +432,6 @@ def test_other_differences_pass_and_nothing_is_merged(
 def test_a_byte_order_mark_is_not_part_of_the_value(
     client: tenure.Client, name: str, content: str, default: Any, parse: Any, value: Any
 ) -> None:
-    publish(client, name, "\ufeff" + content)
+    publish(client, name, "\ufeff" + content, media_type="text/plain")
 
     assert client.settings(name, default, parse=parse).value == value

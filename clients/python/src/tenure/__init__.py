@@ -2,8 +2,8 @@
 
     import tenure
 
-    with tenure.lock("jobs/nightly", ttl=15) as held:
-        tenure.put("report", "done", lock=held)
+    with tenure.lock("jobs/nightly", ttl=15):
+        tenure.put("report", "done")
 
 The functions of this module share one client, which is configured by the environment. Create a
 `Client` for other servers, or an `AsyncClient` for asyncio.

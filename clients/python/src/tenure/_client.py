@@ -48,6 +48,7 @@ from ._primitives.follower import AsyncFollower, Callback, Follower, LeaderSubsc
 from ._primitives.registry import AsyncRegistry, Registry
 from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
 from ._primitives.settings import AsyncSettings, Settings, SettingsSubscription
+from ._primitives.settings_parse import Kind
 from ._primitives.watch import AsyncWatch, Watch
 from ._transport import core as _core
 from ._transport.clock import Duration
@@ -169,8 +170,10 @@ class ClientBase(Redirectable, Generic[L, W]):
     ) -> L:
         """Returns the lock `name`, to use in a `with` block:
 
-            with client.lock("jobs/nightly", ttl=15) as held:
-                client.put("report", text, lock=held)
+            with client.lock("jobs/nightly", ttl=15):
+                client.put("report", text)
+
+        In the block, keys are written only while the lock is held: see `put`.
 
         ttl: how long others must wait if this process dies. The default is 15 s. The lock is
             renewed in the background.
@@ -206,8 +209,8 @@ class ClientBase(Redirectable, Generic[L, W]):
     ) -> L:
         """Returns the lock `name`, whose holder is the leader. Other candidates wait to take over:
 
-            with client.leader("scheduler", "10.0.0.3:80") as lead:
-                client.put("plan", text, lock=lead)
+            with client.leader("scheduler", "10.0.0.3:80"):
+                client.put("plan", text)
 
         A loss does not interrupt the block, and the program does not campaign again. For that, use
         `run_as_leader`.
@@ -351,6 +354,7 @@ class Client(ClientBase[Lock, Worker]):
         value: Union[str, bytes] = "",
         ttl: Optional[Duration] = None,
         priority: int = 0,
+        lock_delay: Duration = 0,
         stop: Optional[StopEvent] = None,
         on_stuck: Optional[Callable[[Term], object]] = None,
         allow_transaction: bool = False,
@@ -363,21 +367,28 @@ class Client(ClientBase[Lock, Worker]):
 
             client.run_as_leader("scheduler", schedule, value="10.0.0.3:80")
 
-        After a loss, the work must return, and this call campaigns again. **If the work is still
-        running 30 s later, the process exits with status 1.** If the work returns or raises while
-        it still leads, this call steps down, and passes on the result or the error. But an error
-        ends only the term if no server confirms the step-down while the lease lasts.
+        The work writes keys only while it leads: see `put`. After a loss, it must return, and this
+        call campaigns again. **If the work is still running 30 s later, the process exits with
+        status 1.** If the work returns or raises while it still leads, this call steps down, and
+        passes on the result or the error.
+
+        An error ends only the term if it comes from a call that has met an outage, even as the
+        cause of another error. The next campaign then begins after 0.25 s, and that pause doubles
+        with each such term, up to the ttl. Any other error ends only the term if no server confirms
+        the step-down while the lease lasts.
 
         An invalid request, a missing namespace, or a refused login or permission raises until a
         server has accepted the first campaign. Other refusals and outages are logged and retried.
 
         value, ttl, priority, allow_transaction: as in `leader`.
+        lock_delay: for how many more seconds no one leads after a loss, at most 60. Use it for
+            resources that cannot check tokens. It does not apply after a step-down.
         stop: an event, such as `threading.Event()`. Setting it, or closing the client, asks the
             work to return. Then this call steps down, and returns `None`. It also steps down after
             Ctrl-C or `SystemExit`, and passes those on.
         on_stuck: replaces the exit. It is called with the term, in another thread.
         """
-        body = _locks.campaign_body(value, priority)
+        body = _locks.campaign_body(value, priority, lock_delay)
         campaign: Campaign[T] = Campaign(self._core, name, work, body, ttl, stop, on_stuck)
         return campaign.run(allow_transaction)
 
@@ -409,6 +420,7 @@ class Client(ClientBase[Lock, Worker]):
         default: T,
         *,
         parse: Optional[Callable[[str], T]] = None,
+        kind: Optional[Kind] = None,
         file: Union[str, os.PathLike[str], None] = None,
         on_change: Optional[Callable[[T], object]] = None,
         instance: Optional[str] = None,
@@ -424,25 +436,30 @@ class Client(ClientBase[Lock, Worker]):
             limit = client.settings("app/limit", 10, parse=parse_limit, file="limit.last")
 
         If `parse` refuses a version, or the key is deleted, a running program keeps its value, logs
-        an error, and is `stale`. A starting program uses its file. **Without a valid file, a
-        refused version raises `InvalidError`**, and a refused login, certificate or permission, or
-        a missing namespace, raises its own error.
+        an error, and is `stale`. A starting program uses its file. In an outage, it first tries
+        for the client's timeout. **Without a valid file, the start then fails**: with
+        `InvalidError` for a refused version, and otherwise with the error of the call.
 
         key: the name under which `tenure config` publishes them.
-        default: the value if the key has no current version or no server can be reached, and there
-            is no valid file.
+        default: the value if the key has no current version, and the file has no value.
         parse: converts and validates the text, and raises to refuse it. Without it, the text is
-            used unchanged if `default` is a `str`. Otherwise it must be JSON of the same kind as
-            `default`, in each field too, and no key may look like a misspelling of a missing one.
-            A `default` that is not a JSON value, such as a dataclass, needs `parse`.
-        file: keeps the last known value, so that the program can start during an outage.
+            used unchanged if `default` is a `str`. Otherwise it must be JSON of the same type as
+            `default`, in each field too. A `default` that is not a JSON value, such as a dataclass,
+            needs `parse`.
+        kind: required without `parse` if `default` has a dict that is not empty. `record`: a
+            version needs all fields of the default, and may have more. `map`: it may have any keys,
+            with values like those of the default. Nested dicts are always records.
+        file: keeps the last known value, or that there was none, so that the program can start
+            during an outage.
         on_change: called with the starting value before this call returns, and then in the
             background with each change, in order. If it is slow, it skips to the newest value. It
             is called until the settings or the client are closed, even if you drop the result.
         instance: decides whether this program gets a candidate. The default is the host name.
         labels: for roll-outs that select instances by label.
         """
-        subscription = SettingsSubscription(self._core, key, default, parse, file, instance, labels)
+        subscription = SettingsSubscription(
+            self._core, key, default, parse, kind, file, instance, labels
+        )
         return self._core.run(subscription.start(Settings, on_change), "settings")
 
     def follow_leader(
@@ -536,8 +553,8 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     """A client for asyncio, with the methods of `Client`:
 
     async with tenure.AsyncClient() as client:
-        async with client.lock("jobs/nightly", ttl=15) as held:
-            await client.put("report", text, lock=held)
+        async with client.lock("jobs/nightly", ttl=15):
+            await client.put("report", text)
     """
 
     _lock, _worker = AsyncLock, AsyncWorker
@@ -564,6 +581,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         value: Union[str, bytes] = "",
         ttl: Optional[Duration] = None,
         priority: int = 0,
+        lock_delay: Duration = 0,
         stop: Optional[StopEvent] = None,
         on_stuck: Optional[Callable[[AsyncTerm], object]] = None,
         allow_transaction: bool = False,
@@ -571,7 +589,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         """Runs `work` in a task whenever this process is the leader of `name`, and cancels that
         task after a loss or a stop. Cancelling this call is a stop too. See `Client.run_as_leader`.
         """
-        body = _locks.campaign_body(value, priority)
+        body = _locks.campaign_body(value, priority, lock_delay)
         campaign: Campaign[T] = Campaign(self._core, name, work, body, ttl, stop, on_stuck)
         return await campaign.run_async(allow_transaction)
 
@@ -603,6 +621,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         default: T,
         *,
         parse: Optional[Callable[[str], T]] = None,
+        kind: Optional[Kind] = None,
         file: Union[str, os.PathLike[str], None] = None,
         on_change: Optional[Callable[[T], object]] = None,
         instance: Optional[str] = None,
@@ -610,7 +629,9 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     ) -> AsyncSettings[T]:
         """Returns settings that follow their changes. See `Client.settings`. `on_change` runs on
         this event loop, and may be async."""
-        subscription = SettingsSubscription(self._core, key, default, parse, file, instance, labels)
+        subscription = SettingsSubscription(
+            self._core, key, default, parse, kind, file, instance, labels
+        )
         return await self._core.run_async(subscription.start(AsyncSettings, on_change), "settings")
 
     async def follow_leader(

@@ -22,6 +22,7 @@ from collections import deque
 from typing import Callable, Deque, List, Optional
 
 from .._leases import django_db
+from .._transport.context import outside_of_work
 from .._transport.core import Core
 from .worker import Abandoned, Stage
 
@@ -35,7 +36,8 @@ class ThreadPool:
         self._core = core
         self._size = size
         self._fail = fail
-        self._context = contextvars.copy_context()
+        with outside_of_work():
+            self._context = contextvars.copy_context()
         self._numbers = itertools.count()
 
         self._lock = threading.Lock()

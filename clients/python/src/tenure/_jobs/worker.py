@@ -70,11 +70,11 @@ from .._transport.errors import (
     LostError,
     RefusedError,
     RetryableError,
-    StoreUnavailableError,
     TenureError,
+    TlsRefusedError,
     UnavailableError,
-    UnknownError,
     describe,
+    is_outage,
     log_error,
 )
 from .._transport.flows import Do, Flow, HasCore, Pause, has_run
@@ -323,7 +323,7 @@ class WorkerBase(HasCore):
         """Ends a round whose call has failed, although it had no acks."""
         is_login_refused = isinstance(error, RefusedError) and error.code == "UNAUTHENTICATED"
 
-        if isinstance(error, (UnavailableError, UnknownError, LimitError, StoreUnavailableError)):
+        if is_outage(error) or isinstance(error, (TlsRefusedError, LimitError)):
             self._core.background.spawn(self._check_connection())
             # A call that has timed out has already waited long enough.
             if not receiver.timeouts:

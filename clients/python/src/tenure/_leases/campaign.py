@@ -6,8 +6,8 @@ through three stages:
 1. **Win.** Wait for the lock, and outlast outages and refusals.
 2. **Work.** Run the work until it returns. A loss or a stop only asks it to return.
 3. **Step down.** Release the lock. If it was lost, the work's outcome does not count, and the next
-   term begins. Neither does an error count if no server confirms the release, because the outage
-   has probably caused it. Otherwise the call ends with that outcome.
+   term begins. Neither does an error count if an outage has caused it, or probably has, because no
+   server confirms the release. Otherwise the call ends with that outcome.
 
 The stages never overlap, so neither do the terms. Work that ignores a loss would run beside the
 next leader for good, so a watchdog thread then ends the process.
@@ -19,6 +19,7 @@ has started, a blocked loop loses its session, and another candidate leads.
 from __future__ import annotations
 
 import asyncio
+import builtins
 import contextlib
 import contextvars
 import dataclasses
@@ -44,6 +45,8 @@ from .._transport.errors import (
     LostError,
     RefusedError,
     TenureError,
+    failure_kind,
+    is_outage,
     log_error,
 )
 from .._transport.flows import (
@@ -78,6 +81,8 @@ T = TypeVar("T")
 
 # The longest pause between two campaigns that have failed.
 BACKOFF_MAX = 1.0
+# The first pause after a term that an outage has ended. It doubles up to the ttl.
+TERM_PAUSE_MIN = 0.25
 # How long a stop waits for a server to confirm the release.
 STEP_DOWN_TIMEOUT = 1.0
 # How long work may continue after a loss. The watchdog counts ticks instead of reading a clock, so
@@ -91,6 +96,7 @@ CAUSES_MAX = 20
 
 # These refusals end the call until a server has accepted a campaign: they show a mistake.
 _MISTAKES = ("INVALID", "TOO_LARGE", "NOT_FOUND", "UNAUTHENTICATED", "DENIED")
+_OUTAGE_MESSAGE = "the work of `%s` has failed in an outage, so only its term ends"
 
 # Replaces the exit for stuck work. `tenure.testing` sets it during a test.
 fail_test: Optional[Callable[[str], object]] = None
@@ -129,7 +135,7 @@ class TermBase(GrantBase):
     @property
     def stopping(self) -> bool:
         """Whether the program has stopped the call. The lock is still renewed until the work
-        returns, so a last write with `lock=term` succeeds."""
+        returns, so a last write succeeds."""
         return self._is_stopping()
 
     @property
@@ -227,6 +233,8 @@ class Campaign(Generic[T]):
         self._stop_event = stop
         self._on_stuck = on_stuck
         self._pid = os.getpid()
+        self._outer_error = sys.exc_info()[1]
+        """The error that the caller is handling. It becomes the context of the work's errors."""
 
         lock = functools.partial(
             LockBase, core, name, body, ttl=ttl, call="run_as_leader", allow_transaction=True
@@ -307,9 +315,12 @@ class Campaign(Generic[T]):
 
     def _lead(self, kind: Type[TermBase], run_work: Callable[[Any], object]) -> Flow[Outcome[T]]:
         """Runs one term after another. Returns the outcome of the call."""
+        pause = 0.0
         while (term := (yield from self._win(kind))) is not None:
             try:
+                began = now()
                 outcome = yield from self._serve(term, run_work)
+                lasted = now() - began
                 was_stopped = self._is_stopping()
                 if os.getpid() != self._pid:
                     # The work has forked. The child must not become another candidate.
@@ -319,6 +330,13 @@ class Campaign(Generic[T]):
                 abandon(term._session)
 
             error = outcome.error
+            if error is not None and _is_from_outage(error, self._outer_error):
+                log_error(error, _OUTAGE_MESSAGE, self._name)
+                pause = pause_after_outage(pause, lasted, self._lock._ttl)
+                yield from self._pause(pause)
+                continue
+
+            pause = 0.0
             if release is Release.LOST:
                 if error is not None and not isinstance(error, (LostError, FencedError)):
                     message = "the work of `%s` has failed after its term had ended"
@@ -327,11 +345,15 @@ class Campaign(Generic[T]):
                 if not was_stopped:
                     return outcome
             elif release is Release.UNCONFIRMED and not self._is_stopping():
-                message = "the work of `%s` has failed in an outage, so only its term ends"
-                log_error(error, message, self._name)
+                log_error(error, _OUTAGE_MESSAGE, self._name)
             else:
                 return outcome
         return Outcome(error=self._interruption)
+
+    def _pause(self, seconds: float) -> Flow[None]:
+        """A stop ends the pause."""
+        with contextlib.suppress(_Stopped):
+            yield from _perform(Pause(seconds), self._is_stopping)
 
     # Stage 1: win.
 
@@ -352,8 +374,7 @@ class Campaign(Generic[T]):
                 term._is_stopping = self._is_stopping
                 return term
 
-            with contextlib.suppress(_Stopped):
-                yield from _perform(Pause(pause * random.uniform(0.75, 1)), self._is_stopping)
+            yield from self._pause(pause * random.uniform(0.75, 1))
             pause = min(pause * 2, BACKOFF_MAX)
         return None
 
@@ -372,7 +393,7 @@ class Campaign(Generic[T]):
 
     def _report(self, error: Optional[TenureError]) -> None:
         """Logs when the process cannot campaign, when the reason changes, and when it can again."""
-        problem = _kind_of(error)
+        problem = "" if error is None else failure_kind(error)
         previous, self._problem = self._problem, problem
         if problem == previous:
             return
@@ -401,6 +422,7 @@ class Campaign(Generic[T]):
     def _call_work(self, term: Term) -> Outcome[object]:
         term._has_started = True
         outer_terms = _terms.set((*_terms.get(), term))
+        term._fence.enter()
         try:
             return Outcome(has_run(self._work(term)))
         except Exception as error:
@@ -409,6 +431,7 @@ class Campaign(Generic[T]):
             self._interrupt(interruption)
             return Outcome()
         finally:
+            term._fence.leave()
             _terms.reset(outer_terms)
 
     async def _supervise_task(self, term: AsyncTerm) -> Outcome[object]:
@@ -449,6 +472,7 @@ class Campaign(Generic[T]):
 
         term._has_started = True
         _terms.set((*_terms.get(), term))
+        term._fence.enter()
         try:
             result = self._work(term)
             return Outcome(has_run(await result if inspect.isawaitable(result) else result))
@@ -496,9 +520,11 @@ class Campaign(Generic[T]):
             yield from _interruptible(release, is_overdue)
         except TenureError as error:
             if isinstance(error, RefusedError) and shows_loss(error):
-                term._holding.warn_of_loss(error)
+                term._fence.note_loss(error)
                 return Release.LOST
             return Release.UNCONFIRMED
+        finally:
+            term._fence.end_release()
 
         note_ended(term._session)
         return Release.CONFIRMED
@@ -510,12 +536,29 @@ def _is_mistake(error: TenureError) -> bool:
     return isinstance(error, InvalidError)
 
 
-def _kind_of(error: Optional[TenureError]) -> str:
-    if error is None:
-        return ""
-    if isinstance(error, RefusedError):
-        return error.code
-    return "lost" if isinstance(error, LostError) else "outage"
+def _is_from_outage(error: BaseException, outer_error: Optional[BaseException]) -> bool:
+    """Whether an outage is among the errors that the traceback of `error` shows."""
+    unchecked = [error]
+    for _ in range(CAUSES_MAX):
+        if not unchecked:
+            break
+        one = unchecked.pop(0)
+        if is_outage(one):
+            return True
+
+        cause = one.__cause__ if one.__suppress_context__ else one.__context__
+        if cause is not None and cause is not outer_error:
+            unchecked.append(cause)
+        if sys.version_info >= (3, 11) and isinstance(one, builtins.BaseExceptionGroup):
+            unchecked += one.exceptions
+    return False
+
+
+def pause_after_outage(previous: float, lasted: float, ttl: float) -> float:
+    """Keeps a leader whose calls fail from taking the lock again and again."""
+    if lasted >= ttl:
+        return TERM_PAUSE_MIN
+    return min(max(2 * previous, TERM_PAUSE_MIN), ttl)
 
 
 def _interruptible(flow: Flow[T], must_stop: Callable[[], bool]) -> Flow[T]:

@@ -6,8 +6,8 @@ A caller that stops waiting leaves the queue, and a lock that it was granted mea
 Each entry of a block has its own grant, so leaving a block never releases a grant that another
 block has acquired: see `lock_owners.py`.
 
-A process may still believe that it holds a lock that it has lost: see `lease.py`. So have the
-token checked where the damage would happen: `client.put("report", text, lock=held)`.
+A process may still believe that it holds a lock that it has lost: see `lease.py`. So the token
+must be checked where the damage would happen. For keys, a block does that: see `fence.py`.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from .._transport.flows import Flow, HasCore, Pause, Redirectable, awaiting, blo
 from .._transport.request_ids import Request
 from .._transport.traces import Span
 from .django_db import open_transaction, refuse_transaction
+from .fence import Fence
 from .lease import Lease, RenewalHook
 from .lock_owners import Block, BlockExit, Caller
 from .session import (
@@ -85,6 +86,7 @@ class GrantBase(HasCore):
         """The indexes of the permits held, starting at 0."""
 
         self._holding = Holding(self.name, self.token)
+        self._fence = Fence(session, self._holding)
         session._holdings.add(self._holding)
 
     @property
@@ -192,11 +194,12 @@ def release(held: GrantBase) -> Flow[None]:
         yield from held._core.deliver(*release_call(held))
     except RefusedError as error:
         if shows_loss(error):
-            held._holding.warn_of_loss(error)
+            held._fence.note_loss(error)
         if not held._shares_session:
             yield from end_session(session)
         raise
     finally:
+        held._fence.end_release()
         if held._shares_session:
             abandon_if_lost_and_unused(session)
         else:
@@ -205,7 +208,7 @@ def release(held: GrantBase) -> Flow[None]:
 
 def begin_release(held: GrantBase) -> bool:
     """Notes that the program no longer uses the lock. Returns whether the caller must release it at
-    the server. A lost lock ends with its session instead."""
+    the server, and then call `end_release` of its fence. A lost lock ends with its session."""
     session, holding = held._session, held._holding
     loss = TAKEN if holding.is_taken else session._lease.lost()
     if loss is not None and not session._lease.is_inherited():
@@ -215,6 +218,7 @@ def begin_release(held: GrantBase) -> bool:
     holding.is_released = True
     session._holdings.discard(holding)
     if loss is None:
+        held._fence.begin_release()
         return True
 
     if held._shares_session:
@@ -338,6 +342,7 @@ class LockBase(Redirectable):
         held = yield from acquire(self, kind, LockClaim())
         if block is not None:
             block.held = held
+            held._fence.enter()
             return held
 
         first_grant = self._entered.setdefault(os.getpid(), held)
@@ -347,12 +352,14 @@ class LockBase(Redirectable):
                 f"two callers have entered one object for `{self.name}` without `with`, so they "
                 "could release each other's grant. Use `with`, or a new lock object for each caller"
             )
+        held._fence.enter()
         return held
 
     def _exit(self, held: Optional[GrantBase], failed: bool) -> Flow[None]:
         held = held or self._entered.pop(os.getpid(), None)
         if held is None:
             raise InvalidError(f"`{self.name}` is not held by this block")
+        held._fence.leave()
         yield from leave(held, failed)
 
 
@@ -449,7 +456,7 @@ class Lock(LockBase):
     def acquire(self) -> Grant:
         """Acquires the lock without a block. It is held until `release()`, or until the program has
         dropped both this object and the result. If the program ends first, others wait for the
-        ttl."""
+        ttl. Only a block fences writes by itself, so pass the result as their `lock`."""
         held = self._core.run(acquire(self, Grant, LockClaim()), self._call)
         return self._keep(held, Caller())
 
@@ -474,7 +481,7 @@ class AsyncLock(LockBase):
     def acquire(self) -> Coroutine[Any, Any, AsyncGrant]:
         """Acquires the lock without a block. It is held until `release()`, or until the program has
         dropped both this object and the result. If the program ends first, others wait for the
-        ttl."""
+        ttl. Only a block fences writes by itself, so pass the result as their `lock`."""
         # Identify the caller now, because `asyncio.wait_for` may run the coroutine in a new task.
         return self._acquire(Caller(), LockClaim())
 
@@ -511,9 +518,12 @@ def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority:
     return body
 
 
-def campaign_body(value: Union[str, bytes], priority: int) -> Json:
+def campaign_body(value: Union[str, bytes], priority: int, lock_delay: Duration = 0) -> Json:
     """The request fields of a candidate. `campaign` makes the dashboard show an election."""
-    return {**payload("value", value), "priority": priority, "campaign": True}
+    body = {**payload("value", value), "priority": priority, "campaign": True}
+    if lock_delay:
+        body["lock_delay_ms"] = milliseconds(lock_delay, "lock_delay")
+    return body
 
 
 @dataclass(frozen=True)

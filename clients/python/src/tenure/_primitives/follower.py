@@ -2,10 +2,10 @@
 
 All three share one loop, which runs in the background thread and has two steps:
 
-- A *sync* gets a position in the history, and then reads the value. In that order, no change is
-  missed. These are ordinary reads, which try all members.
-- A *wait* asks one member for the changes after that position, and reads the value if there are
-  any. It is short, so a silent member is soon noticed. After any failure, a sync follows.
+- A *sync* reads the whole value, and finds the position from which no later change is missed. These
+  are ordinary reads, which try all members.
+- A *wait* asks one member for the changes after that position. It is short, so a silent member is
+  soon noticed. After any failure, a sync follows.
 
 Only a failed sync makes a follower stale, so a member's restart or an election logs nothing. The
 last value then stays, and the loop keeps trying, whatever the error is.
@@ -29,15 +29,7 @@ from .._transport.clock import Duration, now
 from .._transport.context import outside_of_work
 from .._transport.core import Core, Json
 from .._transport.durations import seconds_of
-from .._transport.errors import (
-    InvalidError,
-    RefusedError,
-    TlsRefusedError,
-    UnavailableError,
-    describe,
-    is_temporary,
-    log_error,
-)
+from .._transport.errors import InvalidError, describe, failure_kind, log_error
 from .._transport.flows import Do, Flow, HasCore, Pause, awaiting, blocking
 from .._transport.threads import LoopNotifier, Notifier
 
@@ -72,8 +64,6 @@ class Snapshot(Generic[T]):
 class Subscription(Generic[T]):
     """The state and the loop of one follower. A subclass reads and judges the value."""
 
-    kind: ClassVar[str]
-    """The kind of object, for `watch:poll`."""
     noun: ClassVar[str]
     """What logs put before its name."""
 
@@ -88,22 +78,23 @@ class Subscription(Generic[T]):
         self.problem: Optional[Exception] = None
         """Why the value is not the one that the server has."""
 
-        self._cursor = ""
+        self._is_synced = False
         self._is_wanted: Callable[[], object] = lambda: True
         self._dispatcher: Optional[Dispatcher[T]] = None
 
     # What subclasses provide.
 
-    def refresh(self, read: Read) -> Flow[None]:
-        """Reads the value, and calls `change` if it is new."""
+    def read_whole(self, read: Read) -> Flow[None]:
+        """Reads the value and a position for `await_changes`. Calls `change` if it is new."""
+        raise NotImplementedError
+
+    def await_changes(self, read: Read) -> Flow[None]:
+        """Makes one long poll, and calls `change` if the value is new."""
         raise NotImplementedError
 
     def first_sync(self) -> Flow[None]:
         """Gets the starting value, or raises."""
-        return self.sync()
-
-    def note_outage(self) -> None:
-        """A wait or a sync has found no member that serves."""
+        return self.sync(self.read_at_any_member)
 
     # Starting and ending.
 
@@ -154,17 +145,15 @@ class Subscription(Generic[T]):
         pause = 0.0
         while self._is_wanted() and not self.is_closed:
             began = now()
-            is_synced = bool(self._cursor)
+            is_synced = self._is_synced
             try:
                 if is_synced:
-                    yield from self._wait()
+                    yield from self.await_changes(self._read_at_one_member)
                     pause = 0.0
                 else:
-                    yield from self.sync()
+                    yield from self.sync(self.read_at_any_member)
             except Exception as error:
-                self._cursor = ""
-                if isinstance(error, UnavailableError):
-                    self.note_outage()
+                self._is_synced = False
                 if not is_synced:
                     self.report_failure(error, "the last value stays")
                     self.core.refresh_login()
@@ -175,30 +164,20 @@ class Subscription(Generic[T]):
                 pause = min(max(pause * 2, BACKOFF_MIN), BACKOFF_MAX)
         self.close()
 
-    def sync(self) -> Flow[None]:
-        start = yield from self._read_at_any_member(_POLL, self._poll_body())
-        yield from self.refresh(self._read_at_any_member)
-        self._cursor = start["resume"]
+    def sync(self, read: Read) -> Flow[None]:
+        yield from self.read_whole(read)
+        self._is_synced = True
 
         had_failed = self.failure is not None
         self.failure = None
         if had_failed and not self.is_closed:
             log.warning("can follow %s again", self.label)
 
-    def _wait(self) -> Flow[None]:
-        body = {**self._poll_body(), "resume": self._cursor, "wait_ms": int(POLL_WAIT * 1000)}
-        response = yield from self._read_at_one_member(_POLL, body)
-
-        if response["events"] and not self.is_closed:
-            yield from self.refresh(self._read_at_one_member)
-        self._cursor = response["resume"]
-
-    def _poll_body(self) -> Json:
-        return {"kind": self.kind, "name": self.name, "brief": True}
-
-    def _read_at_any_member(self, path: str, body: Json) -> Flow[Json]:
+    def read_at_any_member(
+        self, path: str, body: Json, timeout: Optional[float] = None
+    ) -> Flow[Json]:
         has_long_tries = self.core.timeout / 3 > TRY_TIMEOUT
-        return self.core.read(path, body, one_try=TRY_TIMEOUT if has_long_tries else None)
+        return self.core.read(path, body, timeout, TRY_TIMEOUT if has_long_tries else None)
 
     def _read_at_one_member(self, path: str, body: Json) -> Flow[Json]:
         return self.core.try_once(path, body, TRY_TIMEOUT)
@@ -210,21 +189,39 @@ class Subscription(Generic[T]):
         previous = self.failure
         self.failure = error
 
-        is_news = previous is None or _kind_of(previous) != _kind_of(error)
+        is_news = previous is None or failure_kind(previous) != failure_kind(error)
         if is_news and not self.is_closed:
             message = "cannot follow %s, so %s while the client keeps trying: %s"
             log.log(level, message, self.label, meanwhile, describe(error, limit=1024))
 
 
-def may_pass(error: Exception) -> bool:
-    """Whether a failure may end without anyone changing a login, a permission or a certificate."""
-    return is_temporary(error) and not isinstance(error, TlsRefusedError)
+class WatchedSubscription(Subscription[T]):
+    """Reads its value again whenever `watch:poll` reports an event."""
 
+    kind: ClassVar[str]
+    """The kind of object, for `watch:poll`."""
+    _cursor = ""
 
-def _kind_of(error: Exception) -> str:
-    if may_pass(error):
-        return "outage"
-    return error.code if isinstance(error, RefusedError) else type(error).__name__
+    def refresh(self, read: Read) -> Flow[None]:
+        """Reads the value, and calls `change` if it is new."""
+        raise NotImplementedError
+
+    def read_whole(self, read: Read) -> Flow[None]:
+        # The position comes first, so that no change falls between the two calls.
+        start = yield from read(_POLL, self._poll_body())
+        yield from self.refresh(read)
+        self._cursor = start["resume"]
+
+    def await_changes(self, read: Read) -> Flow[None]:
+        body = {**self._poll_body(), "resume": self._cursor, "wait_ms": int(POLL_WAIT * 1000)}
+        response = yield from read(_POLL, body)
+
+        if response["events"] and not self.is_closed:
+            yield from self.refresh(read)
+        self._cursor = response["resume"]
+
+    def _poll_body(self) -> Json:
+        return {"kind": self.kind, "name": self.name, "brief": True}
 
 
 class Dispatcher(Generic[T]):
@@ -380,7 +377,7 @@ class AsyncFollower(FollowerBase[T]):
         self.close()
 
 
-class LeaderSubscription(Subscription[Optional[Leader]]):
+class LeaderSubscription(WatchedSubscription[Optional[Leader]]):
     kind = "lock"
     noun = "the leader of"
 

@@ -22,9 +22,11 @@ from typing import (
 
 from .._jobs.queues import JobOptions, check_merge, new_job
 from .._leases import django_db
+from .._leases.fence import send_fenced
 from .._leases.locks import GrantBase
 from .._leases.session import SessionBase
 from .._once.keys import with_checked_keys
+from .._once.scope import current_work
 from .._transport.clock import Duration
 from .._transport.core import Core, Json, given, named, payload, read_payload
 from .._transport.errors import (
@@ -79,7 +81,25 @@ def _required(held: GrantBase) -> Json:
     """Returns the condition that a lock is held. Raises `LostError` if the client has already
     detected its loss."""
     held._check_held()
-    return {"name": held.name, "token": held.token, "session": held.session}
+    return held._fence.condition.copy()
+
+
+def _write(
+    core: Core,
+    path: str,
+    body: Json,
+    lock: Optional[GrantBase],
+    fence: bool,
+    timeout: Optional[Duration] = None,
+) -> Flow[Json]:
+    """Sends a put or a delete that requires `lock`, and with `fence` the enclosing locks."""
+    named = [] if lock is None else [_required(lock)]
+
+    def send(enclosing: List[Json]) -> Flow[Json]:
+        locks = named + enclosing
+        return core.change(path, {**body, "require_locks": locks} if locks else body, timeout)
+
+    return send_fenced(core, named, send) if fence else send([])
 
 
 def _expect(fact: str, number: Optional[int]) -> Json:
@@ -92,6 +112,7 @@ def put(
     value: Value,
     *,
     lock: Optional[GrantBase] = None,
+    fence: bool = True,
     if_revision: Optional[int] = None,
     if_version: Optional[int] = None,
     session: Optional[SessionBase] = None,
@@ -99,8 +120,14 @@ def put(
 ) -> Flow[int]:
     """Writes `value` to `key`, and returns the revision.
 
-    lock: writes only if this lock is still held. The check and the write are atomic, so a process
-    that was frozen for too long gets `LostError` or `FencedError`.
+    In the block of a lock, or in a leader's work, it writes only if that lock is still held. The
+    check and the write are atomic, so a process that was frozen for too long gets `LostError` or
+    `FencedError`. That covers all enclosing locks of the same cluster and namespace, and the tasks
+    that inherit the block's context.
+
+    lock: another lock that must still be held. Pass it after `acquire()`, or in a thread that the
+    block has started, because a thread does not inherit the context.
+    fence: with `False`, the enclosing locks are not required.
     if_revision: writes only if the key still has this `Record.revision`, or for 0, if it does not
     exist. Otherwise `ConflictError` is raised.
     if_version: the same for the version, which starts at 1 again after a deletion. To replace only
@@ -116,9 +143,7 @@ def put(
         session.check()
         session._has_keys = True
         body["session"] = session.id
-    if lock is not None:
-        body["require_locks"] = [_required(lock)]
-    response = yield from on._core.change("/v1/kv:put", body, timeout)
+    response = yield from _write(on._core, "/v1/kv:put", body, lock, fence, timeout)
     return int(response["header"]["revision"])
 
 
@@ -134,13 +159,17 @@ def get(on: HasCore, key: str) -> Flow[Optional[Record]]:
 
 
 def delete(
-    on: HasCore, key: str, *, lock: Optional[GrantBase] = None, if_revision: Optional[int] = None
+    on: HasCore,
+    key: str,
+    *,
+    lock: Optional[GrantBase] = None,
+    fence: bool = True,
+    if_revision: Optional[int] = None,
 ) -> Flow[bool]:
-    """Deletes `key`. Returns whether it existed. `lock` and `if_revision` are as for `put`."""
+    """Deletes `key`. Returns whether it existed. `lock`, `fence` and `if_revision` are as for
+    `put`."""
     body = {"key": key, **_expect("mod_revision", if_revision)}
-    if lock is not None:
-        body["require_locks"] = [_required(lock)]
-    response = yield from on._core.change("/v1/kv:delete", body)
+    response = yield from _write(on._core, "/v1/kv:delete", body, lock, fence)
     return int(response["deleted"]) > 0
 
 
@@ -149,6 +178,8 @@ def update(
     key: str,
     change: Callable[[Optional[str]], Union[Value, Awaitable[Value]]],
     *,
+    lock: Optional[GrantBase] = None,
+    fence: bool = True,
     timeout: Optional[Duration] = None,
 ) -> Flow[int]:
     """Changes `key` without overwriting the change of another client, and returns the revision:
@@ -157,17 +188,22 @@ def update(
 
     change: gets the text, or `None` if the key does not exist, and returns the new value. If the
     key changes meanwhile, it is called again. After 100 tries, `ConflictError` is raised.
+    lock, fence: as in `put`.
     timeout: seconds for each write, instead of the client's timeout.
 
     After `UnknownError`, the change was applied once or not at all.
     """
+    if job := current_work().running_job():
+        job.note_change(f"an update of the key `{key}`")
+
+    write = functools.partial(put, on, key, lock=lock, fence=fence, timeout=timeout)
     tries = 0
     while True:
         record = yield from get(on, key)
         text, revision = (record.text, record.revision) if record else (None, 0)
         value = cast(Value, has_run((yield Do(functools.partial(change, text)))))
         try:
-            return (yield from put(on, key, value, if_revision=revision, timeout=timeout))
+            return (yield from write(value, if_revision=revision))
         except ConflictError:
             tries += 1
             if tries == UPDATE_TRIES:
@@ -308,12 +344,14 @@ def transaction(
     on: HasCore,
     transaction: Transaction,
     *,
+    fence: bool = True,
     timeout: Optional[Duration] = None,
     allow_transaction: bool = False,
 ) -> Flow[TransactionResult]:
     """Runs `transaction` atomically. If a requirement or an operation fails, this raises its
     `RefusedError`, and nothing changes.
 
+    fence: as in `put`. With `False`, only the locks of `require_lock` are required.
     timeout: seconds for this call, instead of the client's timeout.
     allow_transaction: as in `enqueue`, if the transaction adds a job.
     """
@@ -321,8 +359,15 @@ def transaction(
         if "job_enqueue" in operation and not allow_transaction:
             django_db.refuse_enqueue(operation["job_enqueue"].get("queue"))
 
+    core = on._core
     body = with_current_context(transaction._body)
-    response = yield from on._core.change("/v1/txn:run", body, timeout)
+    named = [one["lock_held"] for one in body["requires"] if "lock_held" in one]
+
+    def send(enclosing: List[Json]) -> Flow[Json]:
+        requires = body["requires"] + [{"lock_held": lock} for lock in enclosing]
+        return core.change("/v1/txn:run", {**body, "requires": requires}, timeout)
+
+    response = yield from (send_fenced(core, named, send) if fence else send([]))
     return TransactionResult(response["succeeded"], response["replies"], response.get("failed"))
 
 
@@ -340,7 +385,7 @@ def change(
         client.change("counters:delete", {"name": "visits"})
 
     call, body: the path after `/v1/`, and the request: see docs/guides/http.md. Numbers of 64 bits
-    are text in the response.
+    are text in the response. No enclosing lock is added to the request.
     timeout: seconds for this call. The default is the client's timeout, plus the body's `wait_ms`.
     """
     body = body or {}

@@ -3,19 +3,23 @@
 A registration has heartbeats instead of a session, so no outage ends it for good. If the service
 has forgotten it, the background thread registers it again. If a newer registration of the same
 instance replaces it, it *stands by*: it keeps sending heartbeats with its old token, and registers
-again once they show that the other one has ended.
+again once they show that the other one has ended. But if this process has made the newer one, the
+earlier one ends.
 
-A caller either asks for the instances with `find`, or follows them: see `follower.py`.
+A caller either asks for the instances with `find`, or follows them: see `follower.py`. A
+follower's waits get only the changes, so their cost does not depend on the size of the list.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import random
 import secrets
 import socket
+import weakref
 from dataclasses import dataclass, fields
 from typing import (
     Dict,
@@ -26,6 +30,7 @@ from typing import (
     Mapping,
     Optional,
     Sequence,
+    Tuple,
     Type,
     TypeVar,
 )
@@ -43,10 +48,12 @@ from .._transport.errors import (
     UnknownError,
     command_line,
     is_missing_namespace,
+    is_outage,
     is_temporary,
 )
 from .._transport.flows import Flow, HasCore, Pause, Redirectable, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
+from . import follower
 from .follower import AsyncFollower, Callback, Follower, Read, Subscription
 
 log = logging.getLogger("tenure")
@@ -57,9 +64,12 @@ HEARTBEAT_TRY_MAX = 2.0
 # The longest pause between the heartbeats of a registration that stands by.
 STANDBY_POLL = 1.0
 REASON_BYTES_MAX = 512
-# For how long after an outage a follower distrusts an empty list, and how often it reads meanwhile.
+# The least time from a follower's call that has brought changes to its next call.
+BURST_TIME = 0.25
+# After this time without a response, instances may have missed their heartbeats too.
+LONG_OUTAGE = 4.0
+# For how long after such an outage a follower keeps the instances that are missing.
 RETURN_GRACE = 5.0
-RETURN_POLL = 0.25
 
 _DEREGISTER = "/v1/services:deregister"
 _GET = "/v1/services:get"
@@ -119,6 +129,8 @@ class RegistrationBase(HasCore):
         self._is_standing_by = False
         self._is_drained = False
         self._has_ended = False
+        self._is_superseded = False
+        """This process has registered the instance again."""
 
     def _name(self) -> Json:
         return {"service": self.service, "instance": self.instance, "token": self._token}
@@ -137,6 +149,16 @@ class RegistrationBase(HasCore):
         if self._has_ended:
             # The program's own call came in between, with the old token.
             self._core.deliver_later(_DEREGISTER, self._deregistration())
+
+    def _supersede_earlier(self) -> None:
+        """Ends this process's earlier registration of the instance, which would else stand by."""
+        core = self._core
+        key = (self._pid, core.cluster, core.namespace_name, self.service, self.instance)
+        earlier = _own_registrations.get(key)
+        _own_registrations[key] = self
+
+        if earlier is not None and not earlier._has_ended:
+            earlier._is_superseded = earlier._has_ended = True
 
     def _heartbeat(self) -> Flow[None]:
         """Reports the health, and tries each member once. Raises `FencedError` only if a newer
@@ -198,13 +220,13 @@ class RegistrationBase(HasCore):
                 failing_since = None
                 has_warned = False
             except Exception as error:
-                if self._is_standing_by and is_temporary(error):
+                if self._is_standing_by and is_outage(error):
                     continue
 
                 # A member's restart or an election is not worth a warning.
                 failing_since = failing_since or now()
                 has_lasted = now() - failing_since >= min(interval, self._core.timeout)
-                if not has_warned and (has_lasted or not is_temporary(error)):
+                if not has_warned and (has_lasted or not is_outage(error)):
                     log.warning("%s cannot be renewed, and keeps trying: %s", self._label, error)
                     has_warned = True
             else:
@@ -254,6 +276,11 @@ class RegistrationBase(HasCore):
         yield from self._heartbeat()
 
 
+# The newest registration, by process id, cluster, namespace, service and instance.
+_own_registrations: weakref.WeakValueDictionary[Tuple[object, ...], RegistrationBase]
+_own_registrations = weakref.WeakValueDictionary()
+
+
 def set_health(
     registration: RegistrationBase,
     health: Literal["passing", "warning", "critical"],
@@ -261,8 +288,9 @@ def set_health(
 ) -> Flow[None]:
     """Reports the `health` of the instance, now and with all later heartbeats. Callers do not get
     a critical instance. An outage does not make this raise, because those heartbeats deliver the
-    report. After `deregister`, it has no effect. While a newer registration has replaced this one,
-    it raises `FencedError`, and the health applies if this one returns.
+    report. After `deregister`, it has no effect. While another process has replaced this
+    registration, it raises `FencedError`, and the health applies if this one returns. After this
+    process has registered the instance again, it raises `InvalidError`.
 
     reason: for callers and operators. It is cut to 512 bytes.
     """
@@ -272,6 +300,10 @@ def set_health(
         raise InvalidError(
             "only the process that has registered can set the health, because its heartbeats "
             "would overwrite the report of a forked child"
+        )
+    if registration._is_superseded:
+        raise InvalidError(
+            f"this process has registered {registration._label} again: use the newer registration"
         )
 
     cut = str(reason).encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
@@ -292,6 +324,9 @@ def deregister(registration: RegistrationBase) -> Flow[None]:
     For a clean shutdown, call this first. Then keep serving for a few seconds, until all callers
     have the new list, and finish the open requests.
     """
+    if registration._is_superseded:
+        return
+
     registration._has_ended = True
     with contextlib.suppress(FencedError):
         yield from registration._core.deliver(_DEREGISTER, registration._deregistration())
@@ -355,8 +390,11 @@ def register(
     """Registers an instance of `service`, and keeps it registered until `deregister()` or until the
     client is closed. Raises `HeldError` if another machine uses the same instance id.
 
-    If a newer registration with other details replaces this one, the client warns and stands by.
-    It registers again when the other process has deregistered, or has missed its ttl.
+    Registering an instance again, for example with another weight, ends this process's earlier
+    registration of it. That one's `deregister` then does nothing.
+
+    If another process registers the instance with other details, the client warns and stands by.
+    It registers again when that process has deregistered, or has missed its ttl.
 
     address, port: where callers connect.
     instance: its id within the service. The default is `ADDRESS:PORT`.
@@ -380,6 +418,7 @@ def register(
 
     registration = registry._registration(registry._core, body, seconds_of(ttl, "ttl"))
     yield from registration._register()
+    registration._supersede_earlier()
     registration._core.background.spawn(registration._keep())
     return registration
 
@@ -392,31 +431,76 @@ def find(on: HasCore, service: str, tags: Sequence[str] = ()) -> Flow[List[Servi
 
 
 class ServiceSubscription(Subscription[List[ServiceInstance]]):
-    kind = "service-index"
+    """After an outage, the server may lack instances that have missed their heartbeats, and are
+    about to return. So the instances from before the outage are kept for a few seconds."""
+
     noun = "service"
 
     def __init__(self, core: Core, service: str, tags: Sequence[str]) -> None:
         super().__init__(core, service, [])
         self._query = {"service": service, "tags": _tags(tags)}
-        self._had_outage = False
-        self._grace_end = 0.0
+        self._revision = 0
+        self._last_response = now()
+        self._next_call = 0.0
 
-    def note_outage(self) -> None:
-        self._had_outage = True
+        self._listed: Dict[str, ServiceInstance] = {}
+        """The server's list, by id."""
+        self._kept: Dict[str, Tuple[ServiceInstance, float]] = {}
+        """The list from before an outage, with the time until which each instance is kept."""
 
-    def refresh(self, read: Read) -> Flow[None]:
-        instances = _instances_in((yield from read(_GET, self._query)))
-        if self._had_outage:
-            self._had_outage = False
-            self._grace_end = now() + RETURN_GRACE
+    def read_whole(self, read: Read) -> Flow[None]:
+        response = yield from read(_GET, self._query)
 
-        # If the network was down, all instances have missed their heartbeats, and will soon return.
-        while self.current.value and not instances and now() < self._grace_end:
-            yield Pause(RETURN_POLL)
-            instances = _instances_in((yield from read(_GET, self._query)))
+        # A missing instance gets no more time, or waits that keep failing would keep it for ever.
+        if now() - self._last_response >= LONG_OUTAGE or not response["instances"]:
+            end = now() + RETURN_GRACE
+            self._kept.update((id, (instance, end)) for id, instance in self._listed.items())
+        self._apply(response)
 
+    def await_changes(self, read: Read) -> Flow[None]:
+        if (pause := self._next_call - now()) > 0:
+            yield Pause(pause)
+
+        began = now()
+        wait = min([follower.POLL_WAIT, *(end - began for _, end in self._kept.values())])
+        wait_ms = max(math.ceil(wait * 1000), 1)
+        position = {"only_changes": True, "after": self._revision, "wait_ms": wait_ms}
+        response = yield from read(_GET, {**self._query, **position})
+
+        if _has_changes(response):
+            self._next_call = began + BURST_TIME
+        self._apply(response)
+
+    def _apply(self, response: Json) -> None:
+        self._update_list(response)
+        self._revision = int(response["header"]["revision"])
+        self._last_response = now()
+        if not (_has_changes(response) or self._kept):
+            return
+
+        self._kept = {
+            id: (self._listed.get(id, instance), end)
+            for id, (instance, end) in self._kept.items()
+            if end > self._last_response
+        }
+        by_id = {id: instance for id, (instance, _) in self._kept.items()} | self._listed
+        instances = [by_id[id] for id in sorted(by_id)]
         if instances != self.current.value:
             self.change(instances)
+
+    def _update_list(self, response: Json) -> None:
+        received = {one.instance: one for one in _instances_in(response)}
+        if not response.get("partial"):
+            self._listed = received
+            return
+
+        for id in response["removed"]:
+            self._listed.pop(id, None)
+        self._listed.update(received)
+
+
+def _has_changes(response: Json) -> bool:
+    return not response.get("partial") or bool(response["instances"] or response["removed"])
 
 
 def _instances_in(response: Json) -> List[ServiceInstance]:
@@ -453,7 +537,8 @@ class Registry(RegistryBase[Registration]):
             instance = tenure.pick(pricing.value)
 
         This raises if the first read fails. During a later outage, the last list stays. For 5 s
-        afterwards, an empty list does not replace it, because the instances need time to return.
+        after a longer one, missing instances stay in the list too, because they need time to
+        return. Additions and changes apply at once.
 
         on_change: as in `Client.settings`.
         """

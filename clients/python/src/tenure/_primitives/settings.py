@@ -5,46 +5,51 @@ error and is stale. The same happens if the key is deleted.
 
 A starting program has no value to keep, so it takes the last known one from its file. Without that,
 a refusal fails the start, like a broken configuration file would. The default is only for a key
-without a current version, or for a cluster that does not serve.
+without a current version. In an outage, only the file can show that.
 
-The file only ever holds an accepted version. It is replaced atomically, and has a checksum.
+The file holds an accepted version, or records that the key had none. It is replaced atomically, and
+has a checksum.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
-import inspect
-import json
 import logging
 import os
+import random
 import socket
 import stat
 import tempfile
 from dataclasses import dataclass, field
-from typing import Any, Callable, Mapping, Optional, TypeVar, Union, cast
+from typing import Callable, Mapping, Optional, TypeVar, Union
 
+from .._transport.clock import now
 from .._transport.core import Core, Json, read_payload
 from .._transport.errors import (
     InvalidError,
     NotFoundError,
     RefusedError,
     UnavailableError,
+    add_hint,
     command_line,
     describe,
     is_missing_namespace,
+    is_outage,
 )
-from .._transport.flows import Do, Flow
+from .._transport.flows import Do, Flow, Pause
+from .._transport.retries import PAUSE_MAX, PAUSE_MIN
 from .._transport.threads import in_thread
 from .follower import (
     AsyncFollower,
     Follower,
     FollowerBase,
     Read,
-    Subscription,
+    WatchedSubscription,
     discard_awaitable,
-    may_pass,
 )
+from .settings_parse import SYNCHRONOUS, Kind, choose_parser
 
 log = logging.getLogger("tenure")
 
@@ -52,12 +57,8 @@ T = TypeVar("T")
 File = Union[str, "os.PathLike[str]"]
 
 MAGIC = b"tenure-config 1\n"
-# An unknown key is misspelt if at most this many edits turn it into a missing one, ignoring case.
-# Shorter keys than `MISSPELT_LENGTH_MIN` are too alike for that.
-MISSPELT_EDITS_MAX = 2
-MISSPELT_LENGTH_MIN = 4
-
-_SYNCHRONOUS = "`parse` must return the value itself, and cannot be async"
+# A shorter try at the end of a start would time out, and hide the real reason.
+LAST_TRY_MIN = 0.3
 
 
 class SettingsBase(FollowerBase[T]):
@@ -90,6 +91,10 @@ class Version:
     is_candidate: bool = field(default=False, compare=False)
 
 
+# What the file has for a key without a version.
+NO_VERSION = Version(0, 0, b"")
+
+
 @dataclass(frozen=True)
 class Refusal:
     """A version that the program cannot use, with the error of `parse`."""
@@ -98,7 +103,7 @@ class Refusal:
     cause: BaseException
 
 
-class SettingsSubscription(Subscription[T]):
+class SettingsSubscription(WatchedSubscription[T]):
     kind = "config"
     noun = "setting"
 
@@ -108,15 +113,13 @@ class SettingsSubscription(Subscription[T]):
         key: str,
         default: T,
         parse: Optional[Callable[[str], T]],
+        kind: Optional[Kind],
         file: Optional[File],
         instance: Optional[str],
         labels: Optional[Mapping[str, str]],
     ) -> None:
-        if inspect.iscoroutinefunction(parse):
-            raise InvalidError(_SYNCHRONOUS)
-
         super().__init__(core, key, default)
-        self._parse = parse or _default_parser(default)
+        self._parse = choose_parser(default, parse, kind)
         self._file = file
         self._query: Json = {
             "key": key,
@@ -132,17 +135,43 @@ class SettingsSubscription(Subscription[T]):
 
     def first_sync(self) -> Flow[None]:
         try:
-            yield from self.sync()
+            yield from self.sync(functools.partial(self._read_until, now() + self.core.timeout))
         except (RefusedError, UnavailableError) as error:
-            self._use_last_known()
-            is_outage = may_pass(error)
-            if self._in_use is None and not is_outage:
-                raise
-
-            is_harmless = is_outage and self._in_use is not None
-            level = logging.WARNING if is_harmless else logging.ERROR
-            self.report_failure(error, self._what_is_used(), level)
+            self._start_without_server(error)
         self._is_starting = False
+
+    def _read_until(self, deadline: float, path: str, body: Json) -> Flow[Json]:
+        """Repeats a read in an outage. By itself, a call ends at once at a rate limit."""
+        backoff = PAUSE_MIN
+        timeout = None
+        while True:
+            try:
+                return (yield from self.read_at_any_member(path, body, timeout))
+            except (RefusedError, UnavailableError) as error:
+                # Add jitter, so that programs that start together do not retry together.
+                retry_after = error.retry_after if isinstance(error, RefusedError) else 0
+                pause = max(backoff, retry_after) * random.uniform(1, 1.5)
+                if not is_outage(error) or now() + pause >= deadline:
+                    raise
+
+            yield Pause(pause)
+            timeout = max(deadline - now(), LAST_TRY_MIN)
+            backoff = min(backoff * 2, PAUSE_MAX)
+
+    def _start_without_server(self, error: Union[RefusedError, UnavailableError]) -> None:
+        """Starts with the state in the file, or raises the error."""
+        stored = self._use_last_known()
+        has_value = self._in_use is not None
+
+        if is_outage(error) and (has_value or stored == NO_VERSION):
+            self.report_failure(error, self._what_is_used())
+        elif has_value:
+            self.report_failure(error, self._what_is_used(), logging.ERROR)
+        else:
+            if is_outage(error):
+                need = f"{self.label} needs its last known state, which the option `file` stores"
+                add_hint(error, f"To start in an outage, {need}")
+            raise error
 
     def refresh(self, read: Read) -> Flow[None]:
         try:
@@ -150,7 +179,8 @@ class SettingsSubscription(Subscription[T]):
         except NotFoundError as error:
             if is_missing_namespace(error):
                 raise
-            return self._handle_deletion(error)
+            yield from self._call_blocking(functools.partial(self._handle_deletion, error))
+            return
 
         version = _version_in(response)
         if version == self._in_use:
@@ -158,10 +188,15 @@ class SettingsSubscription(Subscription[T]):
         elif self._refusal is not None and version == self._refusal.version:
             # A promotion changes the command that withdraws the version.
             self.problem = self._refusal_error(Refusal(version, self._refusal.cause))
-        elif self._is_starting:
-            self._apply(version)
         else:
-            yield Do(lambda: in_thread(lambda: self._apply(version)))
+            yield from self._call_blocking(functools.partial(self._apply, version))
+
+    def _call_blocking(self, function: Callable[[], None]) -> Flow[None]:
+        """Keeps `parse` and the file from delaying the renewals in the background thread."""
+        if self._is_starting:
+            function()
+        else:
+            yield Do(lambda: in_thread(function))
 
     def _apply(self, version: Version) -> None:
         """Uses a new version, or refuses it. The file is written first, so that a restarted program
@@ -172,33 +207,42 @@ class SettingsSubscription(Subscription[T]):
             # In the program's own thread, Ctrl-C and `SystemExit` may come from a signal.
             if self._is_starting and not isinstance(error, Exception):
                 raise
+            self._update_file(_forget_no_version)
             return self._refuse(Refusal(version, error))
 
-        if self._file is not None and not self.is_closed:
-            try:
-                _store(self._file, self.name, version)
-            except OSError as error:
-                log.warning("the last known value of %s cannot be stored: %s", self.label, error)
+        if not self._update_file(functools.partial(_store, version=version)):
+            self._update_file(_forget_no_version)
 
         self.problem = self._refusal = None
         self._use(version, value)
 
+    def _update_file(self, change: Callable[[File, str], None]) -> bool:
+        """Changes the file, if there is one. Warns and returns false if that fails."""
+        try:
+            if self._file is not None and not self.is_closed:
+                change(self._file, self.name)
+        except OSError as error:
+            log.warning("the last known value of %s cannot be stored: %s", self.label, error)
+            return False
+        return True
+
     def _value_of(self, version: Version) -> T:
         value = self._parse(version.content.decode("utf-8-sig"))
         if discard_awaitable(value):
-            raise InvalidError(_SYNCHRONOUS)
+            raise InvalidError(SYNCHRONOUS)
         return value
 
     def _use(self, version: Version, value: T) -> None:
         self.change(value, version.number)
         self._in_use = version
 
-    def _use_last_known(self) -> None:
-        """Takes the value from the file, if that is valid and the program accepts it."""
+    def _use_last_known(self) -> Optional[Version]:
+        """Takes the value from the file, if the program accepts it. Returns what the file has."""
         version = None if self._file is None else _load(self._file, self.name)
-        if version is not None:
+        if version is not None and version != NO_VERSION:
             with contextlib.suppress(Exception):
                 self._use(version, self._value_of(version))
+        return version
 
     def _refuse(self, refusal: Refusal) -> None:
         if self._is_starting:
@@ -240,6 +284,7 @@ class SettingsSubscription(Subscription[T]):
 
         self._refusal = None
         if self._in_use is None:
+            self._update_file(_store_no_version)
             self.problem = None
             return
 
@@ -261,97 +306,20 @@ def _version_in(response: Json) -> Version:
     return Version(int(found["version"]), int(found["revision"]), content, found["candidate"])
 
 
-# Checks for programs without `parse`.
-
-
-def _default_parser(default: T) -> Callable[[str], T]:
-    if not _is_json(default):
-        raise InvalidError(
-            "the default is not a JSON value, so a published version would have another type: "
-            "pass `parse` to convert the text"
-        )
-
-    def parse_json(text: str) -> object:
-        value = json.loads(text, parse_constant=_refuse_constant)
-        if mismatch := _mismatch(value, default):
-            raise ValueError(f"{mismatch} (pass `parse` to replace these checks)")
-        return value
-
-    return cast("Callable[[str], T]", str if isinstance(default, str) else parse_json)
-
-
-def _refuse_constant(name: str) -> None:
-    raise ValueError(f"{name} is not valid JSON")
-
-
-def _is_json(value: object) -> bool:
-    if isinstance(value, Mapping):
-        return all(isinstance(key, str) and _is_json(one) for key, one in value.items())
-    if isinstance(value, (list, tuple)):
-        is_named_tuple = hasattr(value, "_fields")
-        return not is_named_tuple and all(_is_json(one) for one in value)
-    return value is None or isinstance(value, (str, int, float))
-
-
-def _json_kind(value: object) -> str:
-    if value is None:
-        return "null"
-    if isinstance(value, bool):
-        return "a boolean"
-    if isinstance(value, (int, float)):
-        return "a number"
-    if isinstance(value, str):
-        return "a string"
-    return "an object" if isinstance(value, Mapping) else "an array"
-
-
-def _mismatch(value: Any, default: Any, path: str = "") -> Optional[str]:
-    """Describes a value of another kind than the default's, or a misspelt key, at any depth.
-
-    Other unknown keys pass: the object may be a map, or newer programs may need the key.
-    """
-    expected = _json_kind(default)
-    found = _json_kind(value)
-    if default is not None and found != expected:
-        where = f" for `{path[:-1]}`" if path else ""
-        return f"expected {expected}{where} like the default, found {found}"
-
-    if expected == "an array" and default and isinstance(default[0], Mapping):
-        for index, element in enumerate(value):
-            if problem := _mismatch(element, default[0], f"{path[:-1]}[{index}]."):
-                return problem
-    if not isinstance(default, Mapping):
-        return None
-
-    missing = [key for key in default if key not in value]
-    for key in value:
-        if key in default:
-            if problem := _mismatch(value[key], default[key], f"{path}{key}."):
-                return problem
-        elif meant := next((other for other in missing if _is_misspelling(key, other)), None):
-            return f"`{path}{key}` looks like a misspelling of `{path}{meant}`, which is missing"
-    return None
-
-
-def _is_misspelling(key: str, meant: str) -> bool:
-    if len(meant) < MISSPELT_LENGTH_MIN or abs(len(key) - len(meant)) > MISSPELT_EDITS_MAX:
-        return False
-    return _edit_distance(key.lower(), meant.lower()) <= MISSPELT_EDITS_MAX
-
-
-def _edit_distance(left: str, right: str) -> int:
-    """The Levenshtein distance."""
-    previous = list(range(len(right) + 1))
-    for row, left_letter in enumerate(left, 1):
-        current = [row]
-        for column, right_letter in enumerate(right):
-            replace = previous[column] + (left_letter != right_letter)
-            current.append(min(replace, previous[column + 1] + 1, current[column] + 1))
-        previous = current
-    return previous[-1]
-
-
 # The file with the last known value. All clients use the same format.
+
+
+def _store_no_version(file: File, key: str) -> None:
+    """Records that the key has no version, unless the file has a value."""
+    if _load(file, key) is None:
+        _store(file, key, NO_VERSION)
+
+
+def _forget_no_version(file: File, key: str) -> None:
+    """Removes the file if it says that the key has no version."""
+    if _load(file, key) == NO_VERSION:
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(os.path.realpath(file))
 
 
 def _store(file: File, key: str, version: Version) -> None:

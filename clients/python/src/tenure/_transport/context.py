@@ -6,7 +6,7 @@ the `CallContext`, and each call asks it:
 - May this change be sent? Not if a step has ended the job's attempt.
 - How long may it wait out an outage? Begun work keeps trying after the client's timeout, because an
   error would repeat the work or need a person. New work loses nothing by failing.
-- Which job is its parent, and which locks guard it?
+- Which job is its parent, and which locks guard or fence it?
 
 The context is in a context variable. Tasks and `asyncio.to_thread` inherit it, but a thread that
 the program starts by itself usually does not.
@@ -109,6 +109,8 @@ class CallContext(NamedTuple):
     """The protected web request."""
     owner: LeaseOwner = PROCESS
     locks: Tuple[weakref.ref[LockGuard], ...] = ()
+    fences: Tuple[Any, ...] = ()
+    """The `Fence` of each lock whose block encloses the caller, the outermost first."""
 
     def check_call(self, path: str, body: Mapping[str, Any]) -> None:
         """Raises `AttemptEnded` instead of a change from ended work. Every call passes here."""
@@ -158,15 +160,18 @@ class Binding:
         work: Optional[RunningWork] = None,
         request: Optional[RunningWork] = None,
         owner: Optional[LeaseOwner] = None,
+        keeps_fences: bool = True,
     ) -> None:
         self._work = work
         self._request = request
         self._owner = owner
+        self._keeps_fences = keeps_fences
 
     def __enter__(self) -> None:
-        work, request, owner, locks = _current.get()
+        work, request, owner, locks, fences = _current.get()
+        fences = fences if self._keeps_fences else ()
         inner = CallContext(
-            self._work or work, self._request or request, self._owner or owner, locks
+            self._work or work, self._request or request, self._owner or owner, locks, fences
         )
         self._token = _current.set(inner)
 
@@ -184,8 +189,12 @@ class Binding:
 
 
 def outside_of_work() -> Binding:
-    """A block for tasks that inherit the context of begun work, but are no part of it."""
-    return Binding(work=NO_WORK, request=NO_WORK)
+    """A block for tasks that inherit the context of begun work or a lock, but are no part of it."""
+    return Binding(work=NO_WORK, request=NO_WORK, keeps_fences=False)
+
+
+def set_fences(fences: Tuple[Any, ...]) -> None:
+    _current.set(_current.get()._replace(fences=fences))
 
 
 def add_lock_guard(guard: LockGuard) -> None:

@@ -51,6 +51,7 @@ from .clock import Duration, monotonic, now
 from .context import current_context, outside_of_work, wait_left
 from .dns import RETRY_AFTER, wait_for_any
 from .errors import (
+    OUTAGE_CODES,
     AttemptEnded,
     InvalidError,
     RefusedError,
@@ -102,8 +103,8 @@ _PROBE = {"name": "-", "stale": True}
 
 # Calls about the whole cluster. They have no namespace, and some of their responses have no header.
 _CLUSTER_WIDE = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
-# After these refusals, another member or a later try may succeed.
-_OUTAGES = ("NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE")
+# After these refusals, a call tries again. That would only add load to a server at its rate limit.
+_RETRIED_CODES = OUTAGE_CODES - {"RATE_LIMITED"}
 
 
 def given(**fields: object) -> Json:
@@ -161,6 +162,7 @@ class Core:
         self.members = members
         self.hosts = [host_of(member) for member in members]
         self.namespace = namespace
+        self.namespace_name = namespace or "default"
         self.timeout = TIMEOUT if timeout is None else timeout
         self.has_explicit_timeout = timeout is not None
         self._read_login = read_login
@@ -378,6 +380,16 @@ class Core:
         whole = timeout + self.timeout  # The extra time is for choosing the cluster.
         return self._call(path, body, Retries(self, whole, timeout, changes=False, tries_max=1))
 
+    def learn_cluster(self) -> Flow[str]:
+        """Returns the id of the cluster, and asks for it if no response has shown it yet."""
+        try:
+            if not self.cluster:
+                yield from self.read("/v1/locks:get", _PROBE)
+        except RefusedError:
+            if not self.cluster:  # Most refusals have the id too.
+                raise
+        return self.cluster
+
     def avoid(self, member: int) -> None:
         """Moves on from a member that has failed, unless another call has already done so."""
         if self.member == member:
@@ -543,7 +555,7 @@ class Core:
             return NoResponse(reason, sent=True, is_outage=reply.status >= 500)
 
         has_new_password = response["code"] == "UNAUTHENTICATED" and self._reload_login() != login
-        if response["code"] not in _OUTAGES and not has_new_password:
+        if response["code"] not in _RETRIED_CODES and not has_new_password:
             raise retries.refusal(response)
         if response["code"] == "STORE_UNAVAILABLE":
             retries.store_refusal = response

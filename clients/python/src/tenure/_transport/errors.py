@@ -21,6 +21,8 @@ from .clock import Duration
 
 log = logging.getLogger("tenure")
 
+OUTAGE_CODES = frozenset({"NO_QUORUM", "RATE_LIMITED", "STORE_UNAVAILABLE", "TIMEOUT"})
+
 
 class TenureError(Exception):
     """The base class of all errors of this library."""
@@ -302,12 +304,39 @@ def refused(problem: Mapping[str, Any]) -> RefusedError:
     return _CLASSES.get(problem.get("code", ""), RefusedError)(problem)
 
 
-def is_temporary(error: BaseException) -> bool:
-    """Whether a call has ended without a definite response, so that a retry may get one."""
+def is_outage(error: BaseException) -> bool:
+    """Whether the error of a call shows that the cluster does not serve at the moment. All clients
+    agree on that: see tests/conformance/outages.json."""
     if isinstance(error, RefusedError):
-        is_limited = error.code in ("RATE_LIMITED", "QUOTA")
-        return is_limited or error.retryable or error.outcome == "unknown"
-    return isinstance(error, (UnavailableError, UnknownError))
+        return error.code in OUTAGE_CODES
+    is_unanswered = isinstance(error, (UnavailableError, UnknownError))
+    return is_unanswered and not isinstance(error, TlsRefusedError)
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Whether a call that must arrive is worth repeating: in an outage, or until an operator has
+    raised a quota or replaced a certificate."""
+    if is_outage(error) or isinstance(error, TlsRefusedError):
+        return True
+    return isinstance(error, RefusedError) and (
+        error.code == "QUOTA" or error.retryable or error.outcome == "unknown"
+    )
+
+
+def failure_kind(error: BaseException) -> str:
+    """Groups errors for a background loop, which logs only when the kind changes."""
+    if is_outage(error):
+        return "outage"
+    return error.code if isinstance(error, RefusedError) else type(error).__name__
+
+
+def add_hint(error: TenureError, hint: str) -> None:
+    """Appends a sentence to the message of an error."""
+    message = f"{str(error).rstrip('.')}. {hint}"
+    if isinstance(error, RefusedError):
+        error.detail = message
+    else:
+        error.args = (message,)
 
 
 def is_missing_namespace(error: BaseException) -> bool:

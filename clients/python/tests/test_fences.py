@@ -1,0 +1,209 @@
+"""The fence by default, with Python's threads, tasks and forks. The conformance suite has more."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Callable, Dict, Iterator, List, Optional
+
+import pytest
+import tenure
+from conftest import Network, Server
+from patience import LONG, SOON, skip
+from tenure._transport.flows import ApiRequest, ApiResponse, Reply
+from test_locks import force_release
+
+WRITES: Dict[str, Callable[..., object]] = {
+    "put": lambda client, key, **options: client.put(key, "x", **options),
+    "delete": lambda client, key, **options: client.delete(key, **options),
+    "update": lambda client, key, **options: client.update(key, lambda text: "x", **options),
+    "transaction": lambda client, key, **options: client.transaction(
+        tenure.Transaction().put(key, "x"), **options
+    ),
+}
+
+
+def required_locks(network: Network) -> List[str]:
+    """The locks that the last put has required."""
+    *_, last = (one for one in network.requests if one.url.endswith("kv:put"))
+    return [lock["name"] for lock in json.loads(last.body).get("require_locks", [])]
+
+
+@pytest.mark.parametrize("loss", ["expired", "unnoticed"])
+@pytest.mark.parametrize("write", WRITES)
+def test_a_refused_write_names_its_lock_and_the_way_out(
+    client: tenure.Client, name: str, write: str, loss: str
+) -> None:
+    error = tenure.LostError if loss == "expired" else tenure.FencedError
+    with pytest.raises(error), client.lock(name, ttl=LONG) as held:
+        WRITES[write](client, name)
+        skip(LONG) if loss == "expired" else force_release(client, held)
+
+        with pytest.raises(error, match=f"block of the lock `{name}`.*`fence=False`"):
+            WRITES[write](client, name)
+        WRITES[write](client, name, fence=False)
+
+    WRITES[write](client, name)
+
+
+def test_a_named_lock_is_required_once_and_even_without_the_fence(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    with client.lock(f"{name}/outer", ttl=LONG), client.lock(name, ttl=LONG) as held:
+        client.put(name, "x", lock=held)
+        assert required_locks(network) == [name, f"{name}/outer"]
+
+        client.update(name, lambda text: "y", lock=held, fence=False)
+        assert required_locks(network) == [name]
+
+
+def test_a_transaction_does_not_keep_the_fence(client: tenure.Client, name: str) -> None:
+    transaction = tenure.Transaction().put(name, "x")
+
+    with client.lock(name, ttl=LONG):
+        assert client.transaction(transaction)
+
+    assert client.transaction(transaction)
+
+
+def test_only_the_same_cluster_and_namespace_are_fenced(
+    server: Server, own_server: Server, client: tenure.Client, name: str, network: Network
+) -> None:
+    with client.lock(name, ttl=LONG):
+        with tenure.Client(own_server.address) as other_cluster:
+            other_cluster.put(name, "x")
+        assert required_locks(network) == []
+
+        alias = server.address.replace("127.0.0.1", "localhost")
+        with tenure.Client(alias, namespace="default") as same:
+            same.put(name, "x")
+        assert required_locks(network) == [name]
+
+
+def test_blocks_can_end_in_any_order(client: tenure.Client, name: str, network: Network) -> None:
+    def hold(lock: str) -> Iterator[None]:
+        with client.lock(lock, ttl=LONG):
+            yield
+
+    first, second = hold(f"{name}/1"), hold(f"{name}/2")
+    next(first)
+    next(second)
+
+    next(first, None)
+    client.put(name, "x")
+    assert required_locks(network) == [f"{name}/2"]
+    next(second, None)
+
+
+def test_a_block_can_release_its_lock_early(client: tenure.Client, name: str) -> None:
+    with client.lock(name, ttl=LONG) as held:
+        held.release()
+
+        client.put(name, "x")
+
+
+def test_a_thread_is_fenced_if_it_gets_the_context(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    with ThreadPoolExecutor(1) as thread, client.lock(name, ttl=LONG):
+        thread.submit(contextvars.copy_context().run, client.put, name, "x").result()
+
+    assert required_locks(network) == [name]
+
+
+def test_a_forked_child_is_not_part_of_the_block(client: tenure.Client, name: str) -> None:
+    with client.lock(name, ttl=LONG):
+        child = os.fork()
+        if not child:
+            try:
+                client.put(name, "x")
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+
+    assert client.get(name)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_task_that_outlives_its_term_can_write_unless_the_term_was_lost(
+    client: tenure.Client, name: str, is_lost: bool
+) -> None:
+    async def main() -> None:
+        may_write = asyncio.Event()
+        tasks: List[asyncio.Task[int]] = []
+
+        async def write_later() -> int:
+            await may_write.wait()
+            return await own.put(name, "late")
+
+        async def work(term: Any) -> None:
+            if not tasks:
+                tasks.append(asyncio.create_task(write_later()))
+                if is_lost:
+                    force_release(client, term)
+
+        async with tenure.AsyncClient() as own:
+            await own.run_as_leader(name, work, ttl=LONG)
+            may_write.set()
+            [result] = await asyncio.gather(*tasks, return_exceptions=True)
+            assert isinstance(result, tenure.LostError if is_lost else int)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("outcome", ["not_applied", "unknown"])
+def test_a_write_that_the_release_overtakes_is_sent_again_unless_it_may_have_happened(
+    client: tenure.Client, name: str, network: Network, outcome: str
+) -> None:
+    def overtake(request: ApiRequest) -> Optional[Reply]:
+        if not request.url.endswith("kv:put"):
+            return None
+        network.intercept = lambda request: None
+        held.release()
+        unknown = ApiResponse(400, {"code": "SESSION_EXPIRED", "outcome": "unknown"})
+        return unknown if outcome == "unknown" else None
+
+    with client.lock(name, ttl=LONG) as held:
+        network.intercept = overtake
+        if outcome == "unknown":
+            with pytest.raises(tenure.SessionExpiredError):
+                client.put(name, "x")
+        else:
+            client.put(name, "x")
+
+    assert len(network.calls("kv:put")) == (1 if outcome == "unknown" else 2)
+
+
+def test_the_outcome_of_a_once_is_stored_after_a_loss(client: tenure.Client, name: str) -> None:
+    def work(attempt: tenure.Attempt) -> str:
+        force_release(client, held)
+        return "charged"
+
+    with pytest.raises(tenure.FencedError), client.lock(name, ttl=LONG) as held:
+        client.once(name, work, scope="test", ttl=LONG)
+
+    assert not client.once(name, work, scope="test", ttl=LONG).ran
+
+
+def test_handlers_and_callbacks_do_not_inherit_the_block(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    async def main() -> None:
+        async def handle(job: tenure.Job) -> None:
+            await own.put(name, "x")
+            worker.stop()
+
+        async with tenure.AsyncClient() as own, own.lock(name, ttl=LONG):
+            await own.follow_leader(name, on_change=lambda _: client.put(name, "x"))
+            assert required_locks(network) == []
+
+            worker = own.worker(name, handle)
+            await asyncio.wait_for(worker.run(), SOON)
+
+    job = client.enqueue(name, "")
+    asyncio.run(main())
+
+    assert (job.status().state, required_locks(network)) == ("done", [])
