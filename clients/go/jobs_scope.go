@@ -4,7 +4,9 @@ package tenure
 // a handler's context. It asks jobs_attempt.go for each decision.
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
@@ -172,11 +174,23 @@ func findInParts(body Fields, describe func(name string, part Fields) string) st
 	return ""
 }
 
+// requestParts returns the objects in a field. A raw call may have any type that JSON can encode.
 func requestParts(value any) []Fields {
-	if part, isSingle := value.(Fields); isSingle {
-		return []Fields{part}
+	switch value := value.(type) {
+	case nil, string, []byte, bool, int, int64, uint64, float64:
+		return nil
+	case Fields:
+		return []Fields{value}
+	case []Fields:
+		return value
 	}
-	parts, _ := value.([]Fields)
+
+	text, _ := json.Marshal(value) // the call itself reports an error
+	var parts []Fields
+	if bytes.HasPrefix(text, []byte("{")) {
+		text = slices.Concat([]byte("["), text, []byte("]"))
+	}
+	json.Unmarshal(text, &parts) // anything but objects has no parts
 	return parts
 }
 

@@ -104,6 +104,9 @@ func TestAChangeWithoutAKeyMustNotPrecedeANewWait(t *testing.T) {
 		change      func(context.Context)
 	}{
 		{"an enqueue to", func(ctx context.Context) { client.Enqueue(ctx, name, nil, MergeKey(7)) }},
+		{"an enqueue to", func(ctx context.Context) {
+			client.Change(ctx, "queues:enqueue", Fields{"queue": name, "jobs": []map[string]string{{}}}, nil)
+		}},
 		{"a change of the counter", func(ctx context.Context) { client.Transaction().Then(add).Commit(ctx) }},
 		{"a change of the sequence", func(ctx context.Context) { client.Next(ctx, name, 1) }},
 		{"a change of the pool", func(ctx context.Context) { client.Pool(name).Restock(ctx, 1) }},
