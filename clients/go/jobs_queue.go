@@ -82,9 +82,6 @@ func ExpireAfter(limit time.Duration) JobOption { return Fields{"ttl_ms": limit.
 // Group runs the jobs of a group one after the other, in order.
 func Group(group string) JobOption { return Fields{"group": group} }
 
-// Priority is from -8 to 7, by default 0. Jobs with a higher priority are delivered first.
-func Priority(priority int) JobOption { return Fields{"priority": priority} }
-
 func newJob(payload []byte, options []JobOption) (Fields, error) {
 	o, err := collect(options)
 	if err != nil {

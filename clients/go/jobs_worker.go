@@ -174,7 +174,7 @@ func (w *Worker) Run(ctx context.Context) error {
 	}
 
 	// Receiving ends with ctx. Handlers continue until graceCtx ends.
-	ctx, stop := context.WithCancel(unscoped(ctx))
+	ctx, stop := context.WithCancel(outsideLocks(unscoped(ctx)))
 	defer stop()
 	graceCtx, endGrace := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer endGrace(nil)

@@ -24,9 +24,11 @@ const (
 	stuckAfter = 30 * time.Second
 	// campaignPauseMax is the longest pause after a failed try to join the queue.
 	campaignPauseMax = time.Second
+	// termPauseMin is the first pause after a term that an outage has ended.
+	termPauseMin = 250 * time.Millisecond
 )
 
-// CampaignOption is an option of RunAsLeader: Value, TTL or OnStuck.
+// CampaignOption is an option of RunAsLeader: Value, TTL, Priority, LockDelay or OnStuck.
 type CampaignOption interface {
 	option
 	forCampaign()
@@ -44,15 +46,18 @@ func (OnStuck) forCampaign()         {}
 
 // RunAsLeader runs work whenever this process is the leader, until ctx ends or the client is
 // closed. It then cancels the work's context, keeps the lock until the work has returned, and steps
-// down. Such a stop is not an error.
+// down. Such a stop is not an error. The work's context fences its writes: see [Lock.Context].
 //
 // If the lock is lost, the work's context ends too. Whatever the work then returns ends only this
 // term, and the process joins the end of the queue again. If the work is still running 30 s after
 // the loss, the client logs an error and ends the process with exit code 1: see OnStuck.
 //
 // If the work returns by itself, RunAsLeader steps down and returns the work's error, unless
-// stepping down shows that the lock had been lost. An error also ends only the term if no server
-// confirms the step-down while the lease lasts. If the work panics, it steps down too.
+// stepping down shows that the lock had been lost. If the work panics, it steps down too.
+//
+// An error ends only the term if it is or wraps that of a call which has met an outage. The next
+// campaign then begins after 250 ms, and that pause doubles with each such term, up to the TTL. Any
+// other error ends only the term if no server confirms the step-down while the lease lasts.
 //
 // RunAsLeader logs outages and refusals, and outlasts them. But until a server has accepted its
 // first campaign, it returns the error for an invalid request, a missing namespace, or a refused
@@ -90,6 +95,7 @@ func (c *Client) RunAsLeader(
 		if isOver, err := p.runTerm(ctx, lock); isOver {
 			return err
 		}
+		sleep(ctx, p.pause)
 	}
 }
 
@@ -101,7 +107,8 @@ type campaign struct {
 	work    func(context.Context, *Lock) error
 	onStuck OnStuck
 
-	wasAccepted bool // a server has found nothing wrong with the request, the login or the permission
+	wasAccepted bool          // a server has found nothing wrong with the request, the login or the permission
+	pause       time.Duration // before the next campaign; 0 unless an outage has ended the last term
 
 	mu       sync.Mutex
 	obstacle Code // why the campaign is held up, as last logged; empty if it is not
@@ -194,9 +201,16 @@ func (p *campaign) noteObstacle(err error) {
 
 // runTerm runs the work and gives the lock up. It reports whether that ends the campaign.
 func (p *campaign) runTerm(ctx context.Context, lock *Lock) (isOver bool, _ error) {
-	err := p.runWork(ctx, lock)
+	lasted, err := p.runWork(ctx, lock)
 
 	isStopped := ctx.Err() != nil
+	p.pause = pauseAfterTerm(p.pause, lasted, p.options.ttl, err)
+	if isOutage(err) {
+		p.client.log.Warn("tenure: the work of a leader has failed in an outage, so only its term ends",
+			"lock", p.name, "token", lock.token, "error", err)
+		return isStopped, nil
+	}
+
 	isCancellation := errors.Is(err, context.Canceled) ||
 		isStopped && (errors.Is(err, ctx.Err()) || errors.Is(err, context.Cause(ctx)))
 
@@ -223,18 +237,31 @@ func (p *campaign) runTerm(ctx context.Context, lock *Lock) (isOver bool, _ erro
 	return true, err
 }
 
+// pauseAfterTerm keeps a leader whose calls fail from taking the lock again and again.
+func pauseAfterTerm(previous, lasted, ttl time.Duration, err error) time.Duration {
+	switch {
+	case !isOutage(err):
+		return 0
+	case lasted >= ttl:
+		return termPauseMin
+	}
+	return min(max(2*previous, termPauseMin), ttl)
+}
+
 // runWork calls the work, unless it is too late for that. It always steps down.
-func (p *campaign) runWork(ctx context.Context, lock *Lock) error {
+func (p *campaign) runWork(ctx context.Context, lock *Lock) (lasted time.Duration, _ error) {
 	defer p.stepDown(ctx, lock)
 	if ctx.Err() != nil || lock.check() != nil {
-		return nil
+		return 0, nil
 	}
 
 	running, returned := context.WithCancel(context.Background())
 	defer returned()
 	go p.watch(running, lock)
 
-	return p.work(context.WithValue(lock.Context(), p.key(), lock), lock)
+	began := bootTime()
+	err := p.work(context.WithValue(lock.Context(), p.key(), lock), lock)
+	return bootTime() - began, err
 }
 
 // stepDown releases the lock. Only the response can show a loss that the client has not noticed, so

@@ -146,6 +146,44 @@ func TestALossThatOnlySteppingDownShowsEndsOnlyTheTerm(t *testing.T) {
 	ann.nextTerm(t)
 }
 
+func TestTheErrorOfAnOutageEndsOnlyTheTerm(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	log := recordLog(client)
+	ann := startCandidate(t, client, unique())
+	first := ann.nextTerm(t)
+
+	began := bootTime()
+	first.finish <- fmt.Errorf("no prices: %w", &RefusedError{Code: ErrRateLimited})
+	second := ann.nextTerm(t)
+
+	if paused := bootTime() - began; paused < termPauseMin {
+		t.Fatal("the next term has begun after", paused)
+	}
+	log.wants(t, "only its term ends", 1)
+	second.finish <- context.DeadlineExceeded // not from a call
+	wants(t, ann.result(t), context.DeadlineExceeded)
+}
+
+func TestThePauseBetweenTermsDoublesUpToTheTTL(t *testing.T) {
+	t.Parallel()
+	const ttl, ms = 3 * time.Second, time.Millisecond
+
+	var pause time.Duration
+	for _, want := range []time.Duration{250 * ms, 500 * ms, 1000 * ms, 2000 * ms, ttl, ttl} {
+		if pause = pauseAfterTerm(pause, ttl-1, ttl, ErrUnavailable); pause != want {
+			t.Fatal("got", pause, "and not", want)
+		}
+	}
+
+	if got := pauseAfterTerm(pause, ttl, ttl, ErrUnavailable); got != 250*ms {
+		t.Error("after a long term, the pause is", got)
+	}
+	if got := pauseAfterTerm(pause, 0, ttl, ErrLost); got != 0 {
+		t.Error("after a loss, the pause is", got)
+	}
+}
+
 func TestWorkThatReturnsInAnOutageDoesNotRunAgain(t *testing.T) {
 	t.Parallel()
 	client, isDown := connectThroughOutage(t)

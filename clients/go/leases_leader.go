@@ -10,7 +10,7 @@ import (
 var asCandidate = lockOption{"campaign": true}
 
 // Leader waits until this process is the leader, or until ctx ends. A leader is the holder of a
-// lock, and publishes a Value such as its address. RequireLock therefore refuses the writes of a
+// lock, and publishes a Value such as its address. Its Context therefore fences the writes of a
 // former leader, and Release passes leadership to the next candidate.
 //
 // With Wait, Leader returns ErrHeld or ErrTimeoutWaiting if another process still leads after that

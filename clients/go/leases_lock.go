@@ -34,8 +34,10 @@ type Lock struct {
 	wasReleasedInTime   atomic.Bool
 	wasReleaseConfirmed atomic.Bool // a server has ended its dedicated session in time
 
-	lost     chan struct{} // closed when the lock is known to be lost, even by its release
-	lossOnce sync.Once
+	lost      chan struct{} // closed when the lock is known to be lost, even by its release
+	lossOnce  sync.Once
+	lossCause error         // set before lost is closed
+	released  chan struct{} // closed when the first Release returns
 
 	life context.Context // ends when the lock is lost or released
 	end  context.CancelCauseFunc
@@ -46,7 +48,7 @@ type Lock struct {
 // another process holds it, Lock returns ErrHeld at once, or waits as long as Wait allows.
 //
 // The lock is held until Release, even after ctx has ended. Work that should stop when ctx ends
-// uses the lock's Context.
+// uses the lock's Context, which also fences its writes.
 func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
 	o, err := collect(options)
 	if err != nil {
@@ -92,6 +94,39 @@ type ValueOption interface {
 type valueOption struct{ lockOption }
 
 func (valueOption) forCampaign() {}
+
+// LockDelay keeps others from taking the lock for this long after its loss: at most a minute, by
+// default 0. It suits resources that cannot check tokens. A Release in time causes no delay.
+type LockDelay time.Duration
+
+func (d LockDelay) apply(o *options) error {
+	delay := time.Duration(d)
+	if delay < 0 || lacksUnit(delay) {
+		return invalid("a LockDelay of %v is too short: write tenure.LockDelay(10 * time.Second)", delay)
+	}
+	o.fields["lock_delay_ms"] = delay.Milliseconds()
+	return nil
+}
+
+func (LockDelay) forLock()     {}
+func (LockDelay) forCampaign() {}
+
+// Priority puts a job, or a caller that waits for a lock, ahead of those with a lower one. The
+// default is 0. For a job, it is from -8 to 7. A lock's holder is never displaced.
+func Priority(priority int) PriorityOption { return priorityOption{lockOption{"priority": priority}} }
+
+// PriorityOption is an option of jobs, Lock, Leader and RunAsLeader.
+type PriorityOption interface {
+	JobOption
+	LockOption
+	CampaignOption
+}
+
+type priorityOption struct{ lockOption }
+
+func (priorityOption) forCampaign() {}
+func (priorityOption) forJob()      {}
+func (priorityOption) forSchedule() {}
 
 // traceLock runs acquire in a span.
 func (c *Client) traceLock(
@@ -235,12 +270,12 @@ type lockGranted struct {
 func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, use sessionUse) *Lock {
 	l := &Lock{session: s, sessionUse: use, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
 	l.handler = handlerOf(ctx)
-	l.lost = make(chan struct{})
+	l.lost, l.released = make(chan struct{}), make(chan struct{})
 	l.life, l.end = context.WithCancelCause(s.ctx)
 
 	// This context costs a goroutine when it ends, so it is only created if it is used.
 	l.ctx = sync.OnceValue(func() context.Context {
-		ctx, cancel := context.WithCancelCause(ctx)
+		ctx, cancel := context.WithCancelCause(withEnclosingLock(ctx, l))
 		end := func() { cancel(context.Cause(l.life)) }
 		context.AfterFunc(l.life, end)
 		if l.life.Err() != nil { // AfterFunc would end it only later, in another goroutine
@@ -272,6 +307,7 @@ func (l *Lock) noteLoss(cause error) {
 		return
 	}
 	l.lossOnce.Do(func() {
+		l.lossCause = cause
 		close(l.lost)
 		l.end(cause)
 		l.session.client.log.Warn("tenure: lost the lock", "lock", l.name, "token", l.token, "reason", cause)
@@ -385,6 +421,10 @@ func (l *Lock) Slots() []int { return l.slots }
 
 // Context ends when the lock is lost or released, and with the context that was passed to Lock.
 // context.Cause returns the reason.
+//
+// Put, Delete, Update and Commit require the lock if they get this context, or one that is derived
+// from it, even by context.WithoutCancel. That ends with a Release in time, but never after a loss.
+// See [Unfenced].
 func (l *Lock) Context() context.Context { return l.ctx() }
 
 // Check returns ErrLost if another process may hold the lock. It reads the clock, so call it before
@@ -394,7 +434,14 @@ func (l *Lock) Check() error { return cmp.Or(l.check(), l.handler.check()) }
 func (l *Lock) check() error { return cmp.Or(l.session.check(), context.Cause(l.life)) }
 
 // wasLost reports whether the lock is lost, or was before its release.
-func (l *Lock) wasLost() bool { return l.check() != nil && !l.wasReleasedInTime.Load() }
+func (l *Lock) wasLost() bool {
+	select {
+	case <-l.lost:
+		return true
+	default:
+		return l.check() != nil && !l.wasReleasedInTime.Load()
+	}
+}
 
 // Release releases the lock, even after ctx has ended, and the next waiter gets it at once. If the
 // lock was lost, Release returns ErrLost. A second Release does nothing.
@@ -418,6 +465,7 @@ func (l *Lock) release(ctx context.Context) error {
 	if wasHeld := s.forget(l); !wasHeld {
 		return nil
 	}
+	defer close(l.released)
 
 	// End the lock in this process before another one can get it.
 	lost := l.check()
@@ -476,17 +524,16 @@ func (s *Session) forget(l *Lock) bool {
 	return true
 }
 
-// endSession ends the session that was created for this lock, which also frees the lock. The same
-// transaction checks that the lock was not taken away before.
+// endSession releases the lock, and ends the session that was created for it. Ending only the
+// session would not show whether the lock was taken away before, and would begin its LockDelay.
 func (l *Lock) endSession(ctx context.Context) error {
 	s := l.session
 	s.keeper.Stop()
 	s.end(errEnded)
 
-	err := s.client.Change(unscoped(ctx), "txn:run", Fields{
-		"requires": []Fields{{"lock_held": l.required()}},
-		"then":     []Fields{{"session_end": s.reference()}},
-	}, nil)
+	release := l.required().with(Fields{"owner_id": l.owner})
+	changes := []Fields{{"lock_release": release}, {"session_end": s.reference()}}
+	err := s.client.Change(unscoped(ctx), "txn:run", Fields{"then": changes}, nil)
 	if err == nil {
 		l.wasReleaseConfirmed.Store(true)
 		return nil

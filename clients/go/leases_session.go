@@ -106,9 +106,9 @@ func (c *Client) renewPending(
 		body := Fields{"sessions": []Fields{{"id": id}}}
 		err := c.onceLeading(ctx, wait, timeout, c.renewals, "sessions:renew", body, nil)
 
-		isOutage := err != nil && finalRefusal(err) == nil && pending.check() != nil
-		if report != nil && !isStopped.Load() && (err == nil || isOutage) {
-			report(err)
+		isOverdue := err != nil && finalRefusal(err) == nil && pending.check() != nil
+		if report != nil && !isStopped.Load() && (err == nil || isOverdue) {
+			report(asCallError("sessions:renew", err))
 		}
 		return ttl, err
 	}
@@ -201,7 +201,7 @@ func (s *Session) End(ctx context.Context) error {
 	if errors.Is(err, ErrSessionExpired) {
 		return fmt.Errorf("tenure: %w: the session had ended before", ErrLost)
 	}
-	if isTemporary(err) {
+	if mustResend(err) {
 		s.endAtServer()
 	}
 	return err

@@ -269,7 +269,7 @@ func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginRe
 	undo := func(ctx context.Context) error {
 		// Once this id has a response, a delayed copy of the request can no longer get an attempt.
 		if !hasResponse {
-			if err := c.do(ctx, r, &lost); isTemporary(err) {
+			if err := c.do(ctx, r, &lost); mustResend(err) {
 				return err
 			}
 			hasResponse = true

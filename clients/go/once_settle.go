@@ -180,7 +180,7 @@ func (a *onceAttempt) settleRestored(ctx context.Context, age time.Duration, o w
 		} else {
 			err = a.end(ctx, "complete", Fields{"result": result})
 		}
-		isDecided = err == nil || isTemporary(err) // the backlog delivers it
+		isDecided = err == nil || mustResend(err) // the backlog delivers it
 	default:
 		// The work was not done. It may start if the attempt has outlasted the question.
 		err = cmp.Or(a.Check(), ctx.Err())

@@ -2,10 +2,10 @@ package tenure
 
 // Followers: one loop keeps a setting, a service's instances or a leader up to date.
 //
-// The loop has two moves. A sync takes a cursor and then reads the value, so no later change is
-// missed. It uses ordinary calls, which fail over. A wait polls from that cursor, and reads the
-// value if there are events. Its calls get one short try each, because a silent member looks like a
-// quiet one. After any failure of a wait, the loop syncs again.
+// The loop has two moves. A sync reads the whole value, and finds the position from which no later
+// change is missed. It uses ordinary calls, which fail over. A wait is a long poll from that
+// position. Its calls get one short try each, because a silent member looks like a quiet one. After
+// any failure of a wait, the loop syncs again.
 //
 // Only a failed sync makes the follower stale, so the restart of one member logs nothing.
 
@@ -14,6 +14,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"sync"
 	"time"
 )
@@ -115,8 +116,48 @@ func (f *Follower[T]) update(next reading[T]) {
 
 // source reads one kind of value, and decides whether it has changed.
 type source[T any] interface {
-	// fetch reads the value. isAfterOutage is true from an outage until a sync has succeeded.
-	fetch(ctx context.Context, read readFunc, isAfterOutage bool) (reading[T], error)
+	// sync reads the whole value. It is called at the start, and after each failure.
+	sync(ctx context.Context, read readFunc) (reading[T], error)
+	// wait returns after a change, or after followWait at the latest.
+	wait(ctx context.Context, read readFunc) (reading[T], error)
+}
+
+// watchedSource reads its value again whenever watch:poll reports an event.
+type watchedSource[T any] struct {
+	kind, name string // as in watch:poll
+	fetch      func(context.Context, readFunc) (reading[T], error)
+
+	cursor    string
+	staleness error // of the last reading
+}
+
+// sync takes the cursor first, so that no change falls between the two calls.
+func (s *watchedSource[T]) sync(ctx context.Context, read readFunc) (reading[T], error) {
+	if _, err := s.poll(ctx, read, nil); err != nil {
+		return reading[T]{}, err
+	}
+	return s.refresh(ctx, read)
+}
+
+func (s *watchedSource[T]) wait(ctx context.Context, read readFunc) (reading[T], error) {
+	hasEvents, err := s.poll(ctx, read, Fields{"resume": s.cursor, "wait_ms": followWait.Milliseconds()})
+	if err != nil || !hasEvents {
+		return reading[T]{staleness: s.staleness}, err
+	}
+	return s.refresh(ctx, read)
+}
+
+func (s *watchedSource[T]) poll(ctx context.Context, read readFunc, position Fields) (hasEvents bool, _ error) {
+	var reply pollReply
+	err := read(ctx, "watch:poll", Fields{"kind": s.kind, "name": s.name, "brief": true}.with(position), &reply)
+	s.cursor = reply.Resume
+	return len(reply.Events) > 0, err
+}
+
+func (s *watchedSource[T]) refresh(ctx context.Context, read readFunc) (reading[T], error) {
+	next, err := s.fetch(ctx, read)
+	s.staleness = next.staleness
+	return next, err
 }
 
 // reading is what a source has found.
@@ -129,7 +170,6 @@ type reading[T any] struct {
 
 // subject is the object that a follower watches.
 type subject struct {
-	kind string // its kind in watch:poll
 	noun string // its kind in messages
 	name string
 }
@@ -144,9 +184,7 @@ type followLoop[T any] struct {
 	follower *Follower[T]
 	end      func()
 
-	cursor        string
-	obstacle      Code // why the last sync has failed, or ""
-	isAfterOutage bool // a call has met an outage since the last successful sync
+	obstacle Code // why the last sync has failed, or ""
 }
 
 // newFollowLoop returns a loop that has not begun. Call either run or end.
@@ -178,7 +216,7 @@ func newFollowLoop[T any](ctx context.Context, c *Client, subject subject, sourc
 // follow starts a follower without a default, so it fails if its first sync does.
 func follow[T any](ctx context.Context, c *Client, subject subject, source source[T]) (*Follower[T], error) {
 	loop := newFollowLoop(ctx, c, subject, source)
-	if err := loop.sync(); err != nil {
+	if err := loop.sync(loop.readWithFailover); err != nil {
 		loop.end()
 		return nil, err
 	}
@@ -200,13 +238,12 @@ func (l *followLoop[T]) run() {
 	var roundTime time.Duration
 	for life.Err() == nil {
 		began := bootTime()
-		err := l.wait()
-		if err == nil {
+		if next, err := l.source.wait(life, l.readOnce); err == nil {
+			l.follower.update(next)
 			roundTime = 0
 			continue
 		}
 
-		l.noteFailure(err)
 		if sleep(life, roundTime-(bootTime()-began)) {
 			l.syncUntilSuccess()
 		}
@@ -227,7 +264,7 @@ func longerPause(pause time.Duration) time.Duration {
 func (l *followLoop[T]) syncUntilSuccess() {
 	life := l.follower.life
 	for pause := followPauseMin; ; pause = longerPause(pause) {
-		err := l.sync()
+		err := l.sync(l.readWithFailover)
 		if err == nil || life.Err() != nil {
 			return
 		}
@@ -237,20 +274,13 @@ func (l *followLoop[T]) syncUntilSuccess() {
 	}
 }
 
-// sync takes a new cursor, and reads the value.
-func (l *followLoop[T]) sync() error {
+func (l *followLoop[T]) sync(read readFunc) error {
 	life := l.follower.life
-	var start pollReply
-	var next reading[T]
-	err := l.readWithFailover(life, "watch:poll", l.pollBody(), &start)
-	if err == nil {
-		next, err = l.source.fetch(life, l.readWithFailover, l.isAfterOutage)
-	}
+	next, err := l.source.sync(life, read)
 	if life.Err() != nil {
 		return context.Cause(life)
 	}
 	if err != nil {
-		l.noteFailure(err)
 		l.client.login.refresh()
 		return err
 	}
@@ -260,36 +290,8 @@ func (l *followLoop[T]) sync() error {
 		// This is a warning so that it appears in every log that shows the outage.
 		l.client.log.Warn(fmt.Sprintf("tenure: can follow %v again", l.subject))
 	}
-	l.cursor, l.isAfterOutage = start.Resume, false
 	l.follower.update(next)
 	return nil
-}
-
-// wait makes one long poll, and reads the value if it may have changed.
-func (l *followLoop[T]) wait() error {
-	life := l.follower.life
-	body := l.pollBody().with(Fields{"resume": l.cursor, "wait_ms": followWait.Milliseconds()})
-	var poll pollReply
-	if err := l.readOnce(life, "watch:poll", body, &poll); err != nil {
-		return err
-	}
-
-	if len(poll.Events) > 0 {
-		next, err := l.source.fetch(life, l.readOnce, false)
-		if err != nil {
-			return err
-		}
-		l.follower.update(next)
-	}
-	l.cursor = poll.Resume
-	return nil
-}
-
-// noteFailure remembers an outage. A refusal is not one, even if it comes from a proxy.
-func (l *followLoop[T]) noteFailure(err error) {
-	if finalRefusal(err) == nil && isOutage(err) {
-		l.isAfterOutage = true
-	}
 }
 
 // markStale records a failed sync, and logs it unless the last one failed for the same reason.
@@ -303,12 +305,36 @@ func (l *followLoop[T]) markStale(err error, level slog.Level, inUse string) {
 	l.follower.update(reading[T]{staleness: err})
 }
 
-func (l *followLoop[T]) pollBody() Fields {
-	return Fields{"kind": l.subject.kind, "name": l.subject.name, "brief": true}
-}
-
 func (l *followLoop[T]) readWithFailover(ctx context.Context, call string, body Fields, reply any) error {
 	return l.client.do(ctx, request{call: call, body: body, tryLimit: followTry}, reply)
+}
+
+// readUntil returns a read that is repeated in an outage until deadline, a bootTime value. By
+// itself, a call ends at once if the server is at its rate limit.
+func (l *followLoop[T]) readUntil(deadline time.Duration) readFunc {
+	return func(ctx context.Context, call string, body Fields, reply any) error {
+		err := l.readWithFailover(ctx, call, body, reply)
+
+		ctx, cancel := context.WithTimeout(ctx, deadline-bootTime())
+		defer cancel()
+		for backoff := pauseMin; isOutage(err); backoff = min(2*backoff, pauseMax) {
+			pause := backoff
+			if refused := finalRefusal(err); refused != nil {
+				pause = max(pause, refused.RetryAfter)
+			}
+
+			// Add jitter, so that programs that start together do not retry together.
+			if !sleep(ctx, pause+rand.N(pause/2)) {
+				break
+			}
+			latest := l.readWithFailover(ctx, call, body, reply)
+			if errors.Is(latest, context.DeadlineExceeded) {
+				break // the earlier error says more
+			}
+			err = latest
+		}
+		return err
+	}
 }
 
 func (l *followLoop[T]) readOnce(ctx context.Context, call string, body Fields, reply any) error {
@@ -321,7 +347,8 @@ func (l *followLoop[T]) readOnce(ctx context.Context, call string, body Fields, 
 // The value is a hint, such as where to forward a request. The leader may have changed a moment
 // ago, so only its token protects data.
 func (c *Client) FollowLeader(ctx context.Context, name string) (*Follower[*LeaderInfo], error) {
-	return follow(ctx, c, subject{"lock", "the leader of", name}, &leaderSource{name: name})
+	source := &watchedSource[*LeaderInfo]{kind: "lock", name: name, fetch: (&leaderSource{name: name}).fetch}
+	return follow(ctx, c, subject{"the leader of", name}, source)
 }
 
 type leaderSource struct {
@@ -329,7 +356,7 @@ type leaderSource struct {
 	last LeaderInfo // zero if there is no leader
 }
 
-func (s *leaderSource) fetch(ctx context.Context, read readFunc, _ bool) (reading[*LeaderInfo], error) {
+func (s *leaderSource) fetch(ctx context.Context, read readFunc) (reading[*LeaderInfo], error) {
 	leader, err := readLeader(ctx, read, s.name)
 	if err != nil {
 		return reading[*LeaderInfo]{}, err

@@ -91,7 +91,7 @@ func TestAFollowerDoesNotStartWithAnEndedContext(t *testing.T) {
 	wants(t, err, context.Canceled)
 }
 
-func TestAFollowerWithoutADefaultFailsInAnOutageEvenInAJob(t *testing.T) {
+func TestAFollowerFailsInAnOutageEvenInAJob(t *testing.T) {
 	t.Parallel()
 	client := connect(t, nowhere)
 	client.timeout = 200 * time.Millisecond
@@ -100,9 +100,11 @@ func TestAFollowerWithoutADefaultFailsInAnOutageEvenInAJob(t *testing.T) {
 
 	_, noLeader := client.FollowLeader(ctx, "scheduler")
 	_, noService := client.Registry().Follow(ctx, "billing")
+	_, noSettings := FollowSettings(ctx, client, "limits", defaultLimits)
 
 	wants(t, noLeader, ErrUnavailable)
 	wants(t, noService, ErrUnavailable)
+	wants(t, noSettings, ErrUnavailable)
 }
 
 func TestTheLeaderIsFollowedThroughItsTerm(t *testing.T) {
@@ -205,30 +207,6 @@ func TestAFollowerPollsIfItsWaitsAreRefused(t *testing.T) {
 	log.wants(t, "level=", 0)
 }
 
-// outageSource has a new value for each read: whether it came after an outage.
-type outageSource struct{}
-
-func (outageSource) fetch(_ context.Context, _ readFunc, isAfterOutage bool) (reading[bool], error) {
-	return reading[bool]{isChange: true, value: isAfterOutage}, nil
-}
-
-func TestARefusedWaitIsNotAnOutage(t *testing.T) {
-	t.Parallel()
-	for code, want := range map[Code]bool{ErrQuota: false, ErrNoQuorum: true} {
-		t.Run(string(code), func(t *testing.T) {
-			client, waits := refusingWaits(t, code)
-
-			follower, err := follow(t.Context(), client, subject{"service-index", "service", unique()}, outageSource{})
-			check(t, err)
-
-			eventually(t, "it has synced after a wait", func() bool { return waits.Load() >= 2 })
-			if got := follower.Get(); got != want {
-				t.Fatal("isAfterOutage is", got)
-			}
-		})
-	}
-}
-
 func TestAFollowerReadsItsPasswordFileAgain(t *testing.T) {
 	client, file := connectWithPasswordFile(t, "old secret")
 	recordLog(client)
@@ -249,7 +227,9 @@ func TestAFollowerReadsItsPasswordFileAgainWithoutARefusal(t *testing.T) {
 	check(t, err)
 	defer client.Close()
 	recordLog(client)
-	followLimits(t, client, "limits")
+	lastKnown := filepath.Join(t.TempDir(), "limits")
+	check(t, storeNoVersion(lastKnown, "limits"))
+	followLimits(t, client, "limits", LastKnown(lastKnown))
 	old := client.login.header()
 
 	check(t, os.WriteFile(file, []byte("new secret\n"), 0o600))

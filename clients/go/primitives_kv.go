@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 )
 
 const (
@@ -61,8 +62,10 @@ func (c *Client) list(ctx context.Context, prefix string) (all []Record, revisio
 //
 // If another caller writes the key in the meantime, change runs again, so it must have no side
 // effects. After 100 tries, Update returns ErrConflict. After ErrUnknown, the update was applied
-// once or not at all.
-func (c *Client) Update(ctx context.Context, key string, change func(Record) (string, error)) (uint64, error) {
+// once or not at all. The write is fenced like a Put.
+func (c *Client) Update(
+	ctx context.Context, key string, change func(Record) (string, error), options ...FenceOption,
+) (uint64, error) {
 	for tries := 1; ; tries++ {
 		before, err := c.Get(ctx, key)
 		if err != nil && !errors.Is(err, ErrNotFound) {
@@ -72,7 +75,11 @@ func (c *Client) Update(ctx context.Context, key string, change func(Record) (st
 		if err != nil {
 			return 0, err
 		}
-		revision, err := c.Put(ctx, key, value, IfRevision(before.Revision))
+		conditions := []PutOption{IfRevision(before.Revision)}
+		for _, option := range options {
+			conditions = append(conditions, option)
+		}
+		revision, err := c.Put(ctx, key, value, conditions...)
 		if !errors.Is(err, ErrConflict) || tries == updateTries {
 			return revision, err
 		}
@@ -81,41 +88,97 @@ func (c *Client) Update(ctx context.Context, key string, change func(Record) (st
 }
 
 // Put sets a key and returns the revision of the change.
+//
+// If ctx comes from a lock's Context or from the work of RunAsLeader, the write is fenced: it
+// requires that lock, as with RequireLock. This needs the same cluster and namespace.
 func (c *Client) Put(ctx context.Context, key, value string, options ...PutOption) (uint64, error) {
 	body := Fields{}.set("key", []byte(key)).set("value", []byte(value))
-	for _, option := range options {
-		if err := option(body); err != nil {
-			return 0, err
-		}
-	}
 	var reply struct{ Header header }
-	err := c.Change(ctx, "kv:put", body, &reply)
+	err := c.writeKey(ctx, "kv:put", body, options, &reply)
 	return reply.Header.Revision, err
 }
 
-// Delete deletes a key. It succeeds even if the key does not exist.
+// Delete deletes a key. It succeeds even if the key does not exist. It is fenced like a Put.
 func (c *Client) Delete(ctx context.Context, key string, options ...PutOption) error {
-	body := Fields{}.set("key", []byte(key))
+	return c.writeKey(ctx, "kv:delete", Fields{}.set("key", []byte(key)), options, nil)
+}
+
+func (c *Client) writeKey(ctx context.Context, call string, body Fields, options []PutOption, reply any) error {
+	w := write{body: body}
 	for _, option := range options {
-		if err := option(body); err != nil {
+		if err := option.applyTo(&w); err != nil {
 			return err
 		}
 	}
-	return c.Change(ctx, "kv:delete", body, nil)
+
+	return w.send(ctx, c, func(locks []Fields) error {
+		if len(locks) == 0 {
+			return c.Change(ctx, call, body, reply)
+		}
+		return c.Change(ctx, call, body.with(Fields{"require_locks": locks}), reply)
+	})
 }
 
-// PutOption is a condition of a Put or a Delete.
-type PutOption func(Fields) error
+// write is a change of keys, with what its options have set.
+type write struct {
+	body       Fields
+	locks      []*Lock // the locks that the call names
+	isUnfenced bool
+}
+
+// send calls change with the conditions for the named locks and the enclosing ones.
+func (w write) send(ctx context.Context, c *Client, change func(locks []Fields) error) error {
+	sendWith := func(fences []*Lock) error {
+		var required []Fields
+		for _, lock := range slices.Concat(w.locks, fences) {
+			required = append(required, lock.required())
+		}
+		return change(required)
+	}
+
+	if w.isUnfenced {
+		return sendWith(nil)
+	}
+	return c.sendFenced(ctx, w.locks, sendWith)
+}
+
+// PutOption is an option of Put and Delete.
+type PutOption interface{ applyTo(*write) error }
+
+// FenceOption is an option of Put, Delete, Update and Commit: RequireLock or Unfenced.
+type FenceOption interface {
+	PutOption
+	forFence()
+}
+
+type putOption func(*write) error
+
+func (p putOption) applyTo(w *write) error { return p(w) }
+
+type fenceOption struct{ putOption }
+
+func (fenceOption) forFence() {}
 
 // RequireLock refuses the change with ErrFenced unless this process still holds the lock. The
 // server checks this in the same step, so a process that was frozen before its write changes
 // nothing. If the client already knows that the lock is lost, it sends nothing and returns ErrLost.
-func RequireLock(lock *Lock) PutOption {
-	return func(body Fields) error {
-		required, _ := body["require_locks"].([]Fields)
-		body["require_locks"] = append(required, lock.required())
+//
+// A write needs this option only if its context does not come from the lock.
+func RequireLock(lock *Lock) FenceOption {
+	return fenceOption{func(w *write) error {
+		w.locks = append(w.locks, lock)
 		return lock.Check()
-	}
+	}}
+}
+
+// Unfenced makes a write ignore the locks that its context comes from. Locks that the call names
+// still count. The context itself ends with the lock, so to write after a loss, also use
+// context.WithoutCancel.
+func Unfenced() FenceOption {
+	return fenceOption{func(w *write) error {
+		w.isUnfenced = true
+		return nil
+	}}
 }
 
 // IfRevision refuses the change with ErrConflict unless the key has this Revision of a Record.
@@ -127,23 +190,23 @@ func IfRevision(revision uint64) PutOption { return expect("mod_revision", revis
 func IfVersion(version uint64) PutOption { return expect("version", version) }
 
 func expect(field string, number uint64) PutOption {
-	return func(body Fields) error {
-		if body["expect"] != nil {
+	return putOption(func(w *write) error {
+		if w.body["expect"] != nil {
 			return invalid("a change takes only one IfRevision or IfVersion: use a Transaction for several conditions")
 		}
 
-		body["expect"] = Fields{field: number}
+		w.body["expect"] = Fields{field: number}
 		if number == 0 {
-			body["expect"] = Fields{"absent": true}
+			w.body["expect"] = Fields{"absent": true}
 		}
 		return nil
-	}
+	})
 }
 
 // EndsWith deletes the key when the session ends.
 func EndsWith(session *Session) PutOption {
-	return func(body Fields) error {
-		body["session"] = session.id
+	return putOption(func(w *write) error {
+		w.body["session"] = session.id
 		return session.noteKey()
-	}
+	})
 }

@@ -7,19 +7,15 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net"
-	"reflect"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
 
 const (
-	// After an outage, a follower doubts an empty list for this long, and reads it again and again.
-	emptyGrace = 5 * time.Second
-	emptyPause = 250 * time.Millisecond
-
 	heartbeatTryMin = 500 * time.Millisecond
 	heartbeatTryMax = 2 * time.Second
 	standbyPauseMax = time.Second
@@ -86,7 +82,8 @@ func Pick(instances []ServiceInstance) (picked ServiceInstance, ok bool) {
 // id. An unknown service has none. Find fails in an outage, so a program that calls a service
 // regularly should use Follow.
 func (r Registry) Find(ctx context.Context, service string, tags ...string) ([]ServiceInstance, error) {
-	return readInstances(ctx, r.client.Read, service, tags)
+	reply, err := readInstances(ctx, r.client.Read, Fields{"service": service, "tags": tags})
+	return reply.Instances, err
 }
 
 // Follow follows the instances that Find would return, until ctx ends or the client is closed. If
@@ -95,53 +92,11 @@ func (r Registry) Find(ctx context.Context, service string, tags ...string) ([]S
 //	billing, err := client.Registry().Follow(ctx, "billing")
 //	instance, ok := tenure.Pick(billing.Get())
 //
-// In an outage, the last list stays. Afterwards, an empty list replaces it only after 5 s, because
-// the instances may need a moment to send their next heartbeats.
+// In an outage, the last list stays. For 5 s after a longer one, instances that are missing stay in
+// the list too, because they may need a moment to send their next heartbeats.
 func (r Registry) Follow(ctx context.Context, service string, tags ...string) (*Follower[[]ServiceInstance], error) {
-	source := &instancesSource{service: service, tags: slices.Clone(tags)}
-	return follow(ctx, r.client, subject{"service-index", "service", service}, source)
-}
-
-func readInstances(ctx context.Context, read readFunc, service string, tags []string) ([]ServiceInstance, error) {
-	var reply struct{ Instances []ServiceInstance }
-	if err := read(ctx, "services:get", Fields{"service": service, "tags": tags}, &reply); err != nil {
-		return nil, err
-	}
-
-	for i, one := range reply.Instances {
-		reply.Instances[i].Health = Health(strings.ToLower(string(one.Health)))
-	}
-	return reply.Instances, nil
-}
-
-type instancesSource struct {
-	service string
-	tags    []string
-
-	last     []ServiceInstance
-	graceEnd time.Duration // the bootTime until which an empty list is doubted
-}
-
-func (s *instancesSource) fetch(
-	ctx context.Context, read readFunc, isAfterOutage bool,
-) (reading[[]ServiceInstance], error) {
-	instances, err := readInstances(ctx, read, s.service, s.tags)
-	if isAfterOutage {
-		s.graceEnd = bootTime() + emptyGrace
-	}
-
-	// If the network was down, all instances have missed their heartbeats, and are about to return.
-	for err == nil && len(instances) == 0 && len(s.last) > 0 && bootTime() < s.graceEnd {
-		sleep(ctx, emptyPause)
-		instances, err = readInstances(ctx, read, s.service, s.tags)
-	}
-	if err != nil {
-		return reading[[]ServiceInstance]{}, err
-	}
-
-	isChange := !reflect.DeepEqual(instances, s.last)
-	s.last = instances
-	return reading[[]ServiceInstance]{isChange: isChange, value: instances}, nil
+	source := newInstancesSource(Fields{"service": service, "tags": slices.Clone(tags)})
+	return follow(ctx, r.client, subject{"service", service}, source)
 }
 
 // RegisterOption is an option of Register: TTL, Instance, Tags, Meta or Weight.
@@ -169,6 +124,14 @@ func Meta(meta map[string]string) RegisterOption { return registerOption{"meta":
 // Weight is the instance's share of the traffic, from 0 to 65,535, by default 1.
 func Weight(weight int) RegisterOption { return registerOption{"weight": weight} }
 
+// ownRegistrations has the *Registration of each instanceKey that this process keeps registered.
+var ownRegistrations sync.Map
+
+type instanceKey struct {
+	scope             nameScope
+	service, instance string
+}
+
 // Registration is an instance that this process keeps registered. Goroutines can share it.
 type Registration struct {
 	client            *Client
@@ -177,6 +140,8 @@ type Registration struct {
 	body              Fields // of services:register
 	ttl               time.Duration
 	health            atomic.Pointer[healthReport]
+	key               instanceKey
+	isSuperseded      atomic.Bool // this process has registered the instance again
 
 	// One goroutine sends all heartbeats, so that an older health does not overtake a newer one.
 	life     context.Context
@@ -203,6 +168,9 @@ type healthReport struct {
 // another process replaces it, it logs a warning and stands by: it is registered again when that
 // process has deregistered, or has missed its TTL. Register returns ErrHeld if a live instance on
 // another machine has the same id.
+//
+// Registering an instance again ends this process's earlier Registration of it, even one of another
+// client. Its Deregister then does nothing, and its SetHealth returns ErrInvalid.
 func (r Registry) Register(
 	ctx context.Context, service, address string, port int, options ...RegisterOption,
 ) (*Registration, error) {
@@ -228,7 +196,18 @@ func (r Registry) Register(
 
 	registration.life, registration.stop = context.WithCancelCause(context.Background())
 	go registration.keepAlive()
+
+	registration.key = instanceKey{r.client.nameScope(), service, registration.instance}
+	if earlier, exists := ownRegistrations.Swap(registration.key, registration); exists {
+		earlier.(*Registration).supersede()
+	}
 	return registration, nil
+}
+
+func (r *Registration) supersede() {
+	r.isSuperseded.Store(true)
+	r.stop(invalid("this process has registered %s again: use the newer registration", r.name()))
+	<-r.stopped
 }
 
 // SetHealth reports the instance's health at once, and with all later heartbeats. The reason is for
@@ -274,6 +253,10 @@ func (r *Registration) SetHealth(ctx context.Context, health Health, reason stri
 func (r *Registration) Deregister(ctx context.Context) error {
 	r.stop(invalid("%s was deregistered", r.name()))
 	<-r.stopped
+	ownRegistrations.CompareAndDelete(r.key, r)
+	if r.isSuperseded.Load() {
+		return nil
+	}
 
 	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()
@@ -317,7 +300,7 @@ func (r *Registration) keepAlive() {
 				log.Warn(fmt.Sprintf("tenure: can renew %s again", r.name()))
 			}
 			pause, failures, r.isStandingBy = r.ttl/3, 0, false
-		case err == errReplaced, r.isStandingBy && finalRefusal(err) == nil: // a standby ignores outages
+		case err == errReplaced, r.isStandingBy && isOutage(err):
 			if !r.isStandingBy {
 				log.Warn("tenure: another process has replaced a registration, which returns if that process ends",
 					"service", r.service, "instance", r.instance)
@@ -388,7 +371,7 @@ func (r *Registration) heartbeat(tryLimit time.Duration) error {
 	if err == nil {
 		r.noteDrain(reply.Health)
 	}
-	return err
+	return asCallError("services:heartbeat", err)
 }
 
 // noteDrain logs the start and the end of an operator's drain, given the health in a response.

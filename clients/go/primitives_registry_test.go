@@ -1,8 +1,6 @@
 package tenure
 
 import (
-	"context"
-	"encoding/json"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -17,6 +15,14 @@ func register(t *testing.T, client *Client, service string, options ...RegisterO
 	registration, err := client.Registry().Register(t.Context(), service, "10.0.0.7", 8080, options...)
 	check(t, err)
 	t.Cleanup(func() { registration.Deregister(t.Context()) })
+	return registration
+}
+
+// registerElsewhere is like register, but stands for another process: no registration ends another.
+func registerElsewhere(t *testing.T, client *Client, service string, options ...RegisterOption) *Registration {
+	t.Helper()
+	registration := register(t, client, service, options...)
+	ownRegistrations.Delete(registration.key)
 	return registration
 }
 
@@ -57,37 +63,6 @@ func TestInstancesAreFollowedByTheirTags(t *testing.T) {
 	expect("")
 }
 
-func TestAnEmptyListIsDoubtedOnlyAfterAnOutage(t *testing.T) {
-	t.Parallel()
-	const none, one = `{"instances": []}`, `{"instances": [{"instance": "ann"}]}`
-	source := new(instancesSource)
-	fetch := func(isAfterOutage bool, responses ...string) reading[[]ServiceInstance] {
-		t.Helper()
-		got, err := source.fetch(t.Context(), func(_ context.Context, _ string, _ Fields, reply any) error {
-			response := responses[0]
-			responses = responses[1:]
-			return json.Unmarshal([]byte(response), reply)
-		}, isAfterOutage)
-		check(t, err)
-		return got
-	}
-
-	fetch(false, one)
-	if !fetch(false, none).isChange {
-		t.Error("an empty list is doubted without an outage")
-	}
-
-	fetch(false, one)
-	if fetch(true, none, one).isChange || fetch(false, none, one).isChange {
-		t.Error("an empty list is trusted after an outage")
-	}
-
-	source.graceEnd -= emptyGrace
-	if !fetch(false, none).isChange {
-		t.Error("an empty list is doubted after the grace period")
-	}
-}
-
 func TestPickFollowsTheWeights(t *testing.T) {
 	t.Parallel()
 	instances := []ServiceInstance{{Instance: "idle"}, {Instance: "big", Weight: 9}, {Instance: "small", Weight: 1}}
@@ -124,7 +99,7 @@ func TestHostPortCanBeDialled(t *testing.T) {
 func TestAnOldProcessDoesNotDeregisterItsSuccessor(t *testing.T) {
 	t.Parallel()
 	service := unique()
-	old, successor := register(t, connect(t), service), register(t, connect(t), service)
+	old, successor := registerElsewhere(t, connect(t), service), register(t, connect(t), service)
 
 	check(t, old.Deregister(t.Context()))
 	if len(find(t, service)) != 1 {
@@ -140,7 +115,7 @@ func TestAnOldProcessDoesNotDeregisterItsSuccessor(t *testing.T) {
 func TestAnOldProcessDoesNotHideItsSuccessor(t *testing.T) {
 	t.Parallel()
 	service := unique()
-	old := register(t, connect(t), service)
+	old := registerElsewhere(t, connect(t), service)
 	register(t, connect(t), service)
 
 	check(t, old.SetHealth(t.Context(), HealthCritical, "shutting down"))
@@ -148,6 +123,34 @@ func TestAnOldProcessDoesNotHideItsSuccessor(t *testing.T) {
 	if got := find(t, service); len(got) != 1 || got[0].Health != HealthPassing {
 		t.Fatal(got)
 	}
+}
+
+func TestRegisteringAgainEndsTheEarlierRegistrationOfAnyClient(t *testing.T) {
+	t.Parallel()
+	ctx, service := t.Context(), unique()
+	first := register(t, connect(t), service)
+
+	second := register(t, connect(t), service, Weight(10))
+
+	wants(t, first.SetHealth(ctx, HealthCritical, ""), ErrInvalid)
+	check(t, first.Deregister(ctx))
+	if got := find(t, service); len(got) != 1 || got[0].Weight != 10 {
+		t.Fatal(got)
+	}
+
+	// The earlier handle has not made the process forget the newer one.
+	register(t, connect(t), service)
+	wants(t, second.SetHealth(ctx, HealthCritical, ""), ErrInvalid)
+}
+
+func TestRegisteringInAnotherNamespaceEndsNothing(t *testing.T) {
+	t.Parallel()
+	service := unique()
+	first := register(t, connect(t), service)
+
+	register(t, connectToNewNamespace(t), service)
+
+	check(t, first.SetHealth(t.Context(), HealthWarning, ""))
 }
 
 func TestHealthSurvivesARemovalAndALongReason(t *testing.T) {
@@ -187,7 +190,7 @@ func TestSetHealthFailsIfNoHeartbeatCanDeliverIt(t *testing.T) {
 	t.Parallel()
 	ctx, client, service := t.Context(), connect(t), unique()
 	recordLog(client)
-	old := register(t, client, service)
+	old := registerElsewhere(t, client, service)
 	successor := register(t, client, service, Tags("new"))
 
 	wants(t, successor.SetHealth(ctx, "draining", ""), ErrInvalid)
@@ -201,7 +204,7 @@ func TestAReplacedInstanceReturnsWhenItsSuccessorEnds(t *testing.T) {
 	for _, ending := range []string{"deregisters", "dies"} {
 		t.Run(ending, func(t *testing.T) {
 			ctx, client, service := t.Context(), connect(t), unique()
-			log, old := recordLog(client), register(t, client, service)
+			log, old := recordLog(client), registerElsewhere(t, client, service)
 			successor := register(t, connect(t), service, Tags("new"), TTL(renewedTTL))
 			for range 3 {
 				wants(t, old.SetHealth(ctx, HealthWarning, ""), ErrFenced)
@@ -237,7 +240,7 @@ func TestARefusedRegistrationDoesNotDisplaceALaterProcess(t *testing.T) {
 			}))
 			recordLog(client)
 			ctx, service := t.Context(), unique()
-			old := register(t, client, service)
+			old := registerElsewhere(t, client, service)
 			isRefusing.Store(true)
 			check(t, client.Change(ctx, "services:deregister", Fields{"service": service, "instance": "ann"}, nil))
 			if err := old.SetHealth(ctx, HealthPassing, ""); (err == errReplaced) != (code == ErrHeld) {

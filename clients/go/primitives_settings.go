@@ -5,6 +5,8 @@ package tenure
 // A bad version must never become a default or a zero. So the program keeps what it uses until a
 // version arrives that it accepts, and only such a version reaches the last known file. A program
 // that has nothing to keep does not start, which halts a deployment.
+//
+// The initial value is only for a key without a version. In an outage, only the file can show that.
 
 import (
 	"context"
@@ -54,7 +56,8 @@ func Validate[T any](check func(T) error) SettingsOption[T] {
 }
 
 // LastKnown stores each accepted version in a file. The program starts with that version if the
-// server cannot provide an acceptable one.
+// server cannot provide an acceptable one. The file also records that the key has no version, so
+// that the program can start with the initial value in an outage.
 func LastKnown(file string) AnySettingsOption { return func(o *settingsOptions) { o.file = file } }
 
 // InstanceName decides whether this program is in the share that gets a candidate version. The name
@@ -91,9 +94,11 @@ func InstanceLabels(labels map[string]string) AnySettingsOption {
 // If a version is refused, or the key is deleted, the settings keep their value, log an error, and
 // are stale. [Validate] adds the program's own checks.
 //
-// The program starts with the server's version, or else with its [LastKnown] version. Without
-// either, it starts with initial only if the key has no version, or if the cluster does not serve
-// within the client's Timeout. In all other cases, FollowSettings fails: with ErrInvalid for a
+// The program starts with the server's version, or else with its [LastKnown] version. It starts
+// with initial only if the key has no version. In an outage, FollowSettings tries for the client's
+// Timeout, and then needs the file to know that.
+//
+// In all other cases, FollowSettings fails: with the error of the outage, with ErrInvalid for a
 // refused version, with the server's error, such as ErrDenied, or with the TLS error if either side
 // refuses the other's certificate.
 func FollowSettings[T any](
@@ -108,7 +113,8 @@ func FollowSettings[T any](
 		option(&source.settingsOptions)
 	}
 
-	loop := newFollowLoop(ctx, c, subject{"config", "setting", key}, source)
+	watched := &watchedSource[T]{kind: "config", name: key, fetch: source.fetch}
+	loop := newFollowLoop(ctx, c, subject{"setting", key}, watched)
 	loop.follower.update(source.fallback())
 	if err := source.start(loop); err != nil {
 		loop.end()
@@ -125,8 +131,9 @@ type settingsSource[T any] struct {
 	key     string
 	initial T
 
-	hasStarted bool
-	inUse      configVersion // zero while the program uses the initial value
+	hasStarted   bool
+	hadNoVersion bool          // what the file has said at the start
+	inUse        configVersion // zero while the program uses the initial value
 
 	// The problem that was logged last, for as long as it lasts:
 	refused   configVersion
@@ -144,6 +151,10 @@ func (s *settingsSource[T]) fallback() reading[T] {
 
 	var value T
 	version, err := loadLastKnown(s.file, s.key)
+	if err == nil && version == noVersion {
+		s.hadNoVersion = true
+		return initial
+	}
 	if err == nil {
 		value, err = s.parse(version)
 	}
@@ -160,9 +171,8 @@ func (s *settingsSource[T]) fallback() reading[T] {
 
 // start makes the first sync, and returns an error if the program must not start.
 func (s *settingsSource[T]) start(loop *followLoop[T]) error {
-	err := loop.sync()
+	err := loop.sync(loop.readUntil(bootTime() + s.client.timeout))
 	s.hasStarted = true
-	isOutage := (errors.Is(err, ErrUnavailable) || isTemporary(err)) && !isTLSRefusal(err)
 
 	switch {
 	case loop.follower.life.Err() != nil:
@@ -170,9 +180,12 @@ func (s *settingsSource[T]) start(loop *followLoop[T]) error {
 	case err == nil && !s.hasVersion():
 		return loop.follower.Err() // a refused version, or nil
 	case err == nil:
-	case isOutage && s.hasVersion():
+	case isOutage(err) && (s.hasVersion() || s.hadNoVersion):
 		loop.markStale(err, slog.LevelWarn, s.describeInUse())
-	case isOutage || s.hasVersion():
+	case isOutage(err):
+		return fmt.Errorf("%w. To start in an outage, setting `%s` needs its last known state, "+
+			"which the option tenure.LastKnown stores in a file", err, s.key)
+	case s.hasVersion():
 		loop.markStale(err, slog.LevelError, s.describeInUse())
 	default:
 		return err
@@ -180,7 +193,7 @@ func (s *settingsSource[T]) start(loop *followLoop[T]) error {
 	return nil
 }
 
-func (s *settingsSource[T]) fetch(ctx context.Context, read readFunc, _ bool) (reading[T], error) {
+func (s *settingsSource[T]) fetch(ctx context.Context, read readFunc) (reading[T], error) {
 	var reply struct {
 		Version struct {
 			Number      uint64 `json:"version,string"`
@@ -216,6 +229,7 @@ func (s *settingsSource[T]) consider(version configVersion, isCandidate bool) re
 
 	value, err := s.parse(version)
 	if err != nil {
+		s.updateFile(forgetNoVersion)
 		s.refused, s.refusal = version, err
 		err = s.refusedError(isCandidate)
 		if s.canContinue() {
@@ -225,13 +239,24 @@ func (s *settingsSource[T]) consider(version configVersion, isCandidate bool) re
 	}
 
 	// The file comes first, so that a restart never goes back to an older version.
-	if s.file != "" {
-		if err := storeLastKnown(s.file, s.key, version); err != nil {
-			s.client.log.Warn("tenure: could not store the last known settings", "file", s.file, "error", err)
+	s.updateFile(func(path, key string) error {
+		if err := storeLastKnown(path, key, version); err != nil {
+			return errors.Join(err, forgetNoVersion(path, key))
 		}
-	}
+		return nil
+	})
 	s.inUse = version
 	return reading[T]{isChange: true, value: value, version: version.number}
+}
+
+// updateFile changes the last known file, if there is one. A failure is only logged.
+func (s *settingsSource[T]) updateFile(change func(path, key string) error) {
+	if s.file == "" {
+		return
+	}
+	if err := change(s.file, s.key); err != nil {
+		s.client.log.Warn("tenure: could not store the last known settings", "file", s.file, "error", err)
+	}
 }
 
 // parse decodes and validates a version. Both can run code of the program.
@@ -281,6 +306,7 @@ func (s *settingsSource[T]) refusedError(isCandidate bool) error {
 func (s *settingsSource[T]) noteDeletion() error {
 	s.refused = configVersion{}
 	if !s.hasVersion() {
+		s.updateFile(storeNoVersion)
 		return nil
 	}
 

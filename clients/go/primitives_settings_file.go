@@ -2,6 +2,7 @@ package tenure
 
 // The last known file of a setting. All clients use the same format: one line each for the SHA-256
 // of the rest, the format's name, the version, the revision and the key, and then the content.
+// Version 0, with revision 0 and no content, records that the key had no version.
 
 import (
 	"crypto/sha256"
@@ -19,6 +20,25 @@ const lastKnownFormat = "tenure-config 1"
 type configVersion struct {
 	number, revision uint64
 	content          string
+}
+
+// noVersion is what the file has for a key without a version.
+var noVersion configVersion
+
+// storeNoVersion records that the key has no version, unless the file has a value.
+func storeNoVersion(path, key string) error {
+	if _, err := loadLastKnown(path, key); err == nil {
+		return nil
+	}
+	return storeLastKnown(path, key, noVersion)
+}
+
+// forgetNoVersion removes the file if it says that the key has no version.
+func forgetNoVersion(path, key string) error {
+	if version, err := loadLastKnown(path, key); err != nil || version != noVersion {
+		return nil
+	}
+	return os.Remove(path)
 }
 
 func storeLastKnown(path, key string, version configVersion) error {

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -171,7 +172,7 @@ func TestTheStartDependsOnTheServerAndTheFile(t *testing.T) {
 		"no version, file":   {hasNoVersion, true, fromFile, ErrNotFound, "To use the default, remove the file"},
 		"no version":         {hasNoVersion, false, defaultLimits.Rate, nil, ""},
 		"outage, file":       {isDown, true, fromFile, ErrUnavailable, `WARN msg="tenure: cannot follow`},
-		"outage":             {isDown, false, defaultLimits.Rate, ErrUnavailable, "the program uses the default"},
+		"outage":             {isDown, false, fails, ErrUnavailable, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			key, file := unique(), filepath.Join(t.TempDir(), "limits")
@@ -197,6 +198,56 @@ func TestTheStartDependsOnTheServerAndTheFile(t *testing.T) {
 				log.wants(t, c.logs, 1)
 			}
 		})
+	}
+}
+
+// startInOutage starts a program whose only server is down.
+func startInOutage(t *testing.T, key, file string) (*Settings[limits], error) {
+	client := connect(t, nowhere)
+	client.timeout = 200 * time.Millisecond
+	recordLog(client)
+	return FollowSettings(t.Context(), client, key, defaultLimits, LastKnown(file))
+}
+
+func TestAStartInAnOutageUsesTheDefaultIfTheKeyHadNoVersion(t *testing.T) {
+	t.Parallel()
+	key, file := unique(), filepath.Join(t.TempDir(), "limits")
+	followLimits(t, connect(t), key, LastKnown(file))
+
+	settings, err := startInOutage(t, key, file)
+
+	check(t, err)
+	awaitLimits(t, settings, defaultLimits.Rate, ErrUnavailable)
+}
+
+func TestEvenARefusedVersionEndsTheRecordOfNoVersion(t *testing.T) {
+	t.Parallel()
+	client, key, file := connect(t), unique(), filepath.Join(t.TempDir(), "limits")
+	recordLog(client)
+	running := followLimits(t, client, key, LastKnown(file))
+
+	publish(t, client, key, `null`)
+	awaitLimits(t, running, defaultLimits.Rate, ErrInvalid)
+
+	wants(t, errorOf(startInOutage(t, key, file)), ErrUnavailable)
+}
+
+func TestTheStartOutlastsARateLimit(t *testing.T) {
+	t.Parallel()
+	var calls atomic.Int64
+	client := connect(t, startRefusingProxy(t, func(string, string) Code {
+		if calls.Add(1)%3 != 0 {
+			return ErrRateLimited
+		}
+		return ""
+	}))
+	key := unique()
+	publish(t, connect(t), key, `{"rate": 100}`)
+
+	settings := followLimits(t, client, key)
+
+	if rate := settings.Get().Rate; rate != 100 {
+		t.Fatal("the program starts with", rate)
 	}
 }
 

@@ -3,6 +3,7 @@ package tenure
 import (
 	"context"
 	"reflect"
+	"slices"
 	"time"
 )
 
@@ -15,6 +16,7 @@ import (
 type Transaction struct {
 	client *Client
 	body   Fields
+	locks  []*Lock
 	err    error
 }
 
@@ -37,8 +39,8 @@ func (t *Transaction) Require(locks ...*Lock) *Transaction {
 		if err := lock.Check(); err != nil {
 			t.err = err
 		}
-		t.add("requires", []Fields{{"lock_held": lock.required()}})
 	}
+	t.locks = append(t.locks, locks...)
 	return t
 }
 
@@ -48,13 +50,26 @@ func (t *Transaction) Then(all ...Op) *Transaction { return t.add("then", list(a
 // Else adds the changes that run if a condition does not hold.
 func (t *Transaction) Else(all ...Op) *Transaction { return t.add("otherwise", list(all)) }
 
-// Commit runs the transaction, and returns whether the conditions held.
-func (t *Transaction) Commit(ctx context.Context) (held bool, err error) {
+// Commit runs the transaction, and returns whether the conditions held. It is fenced like a Put.
+func (t *Transaction) Commit(ctx context.Context, options ...FenceOption) (held bool, err error) {
 	if t.err != nil {
 		return false, t.err
 	}
+	w := write{body: t.client.traceContext(ctx).addToTxn(t.body), locks: slices.Clone(t.locks)}
+	for _, option := range options {
+		if err := option.applyTo(&w); err != nil {
+			return false, err
+		}
+	}
+
 	var reply struct{ Succeeded bool }
-	err = t.client.Change(ctx, "txn:run", t.client.traceContext(ctx).addToTxn(t.body), &reply)
+	err = w.send(ctx, t.client, func(locks []Fields) error {
+		var requires []Fields
+		for _, lock := range locks {
+			requires = append(requires, Fields{"lock_held": lock})
+		}
+		return t.client.Change(ctx, "txn:run", w.body.with(Fields{"requires": requires}), &reply)
+	})
 	return reply.Succeeded, withCallName("commit", err)
 }
 

@@ -58,6 +58,15 @@ func connect(t *testing.T, endpoints ...string) *Client {
 	return client
 }
 
+func connectToNewNamespace(t *testing.T) *Client {
+	t.Helper()
+	client, name := connect(t), fmt.Sprint("team-", randomID())
+	check(t, client.Change(t.Context(), "namespaces:create", Fields{"name": name}, nil))
+
+	client.namespace = name
+	return client
+}
+
 // unreachableClient returns a client without a server, which gives up after the default time.
 func unreachableClient(t *testing.T) *Client {
 	client, err := New(Options{Endpoints: []string{nowhere}})

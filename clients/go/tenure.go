@@ -5,7 +5,7 @@
 //	lock, err := client.Lock(ctx, "jobs/nightly", tenure.TTL(15*time.Second))
 //	defer lock.Release(ctx)
 //	report(lock.Context())
-//	_, err = client.Put(ctx, "report", "done", tenure.RequireLock(lock))
+//	_, err = client.Put(lock.Context(), "report", "done")
 //
 // You can rely on this:
 //   - A change happens at most once, even if it is sent several times, because all tries have one
@@ -16,8 +16,8 @@
 //   - Release works even after its context has ended.
 //
 // But time may pass between Check and the write that follows, so only the receiver of the write can
-// refuse a stale holder. [RequireLock] does this for keys of Tenure. For databases and files, send
-// them the Token.
+// refuse a stale holder. Tenure does this for keys that are written with [Lock.Context]. For
+// databases and files, send them the Token.
 package tenure
 
 // The prefix of a file names its part: transport, leases, once, jobs, web or primitives. A part

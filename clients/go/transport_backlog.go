@@ -32,7 +32,7 @@ func (c *Client) persist(key any, report func(context.Context) error) error {
 	for pause := pauseMin; ; pause = min(2*pause, pauseMax) {
 		c.backlog.senders <- struct{}{}
 		err := report(context.Background())
-		if !isTemporary(err) {
+		if !mustResend(err) {
 			<-c.backlog.senders
 			return err
 		}
@@ -50,7 +50,7 @@ func (c *Client) deliver(
 	first, cancel := c.releaseContext(ctx)
 	err := report(first)
 	cancel()
-	if !isTemporary(err) {
+	if !mustResend(err) {
 		finished()
 		return err
 	}
@@ -77,7 +77,8 @@ func (c *Client) deliver(
 	}
 }
 
-// isTemporary reports whether a report must be sent again after this error.
-func isTemporary(err error) bool {
-	return isRetryable(err) || isAny(err, ErrNoQuorum, ErrRateLimited, ErrQuota)
+// mustResend reports whether a report must be sent again after this error. Besides an outage, that
+// is any error that is not a server's final decision: dropping the report would lose an outcome.
+func mustResend(err error) bool {
+	return isOutage(err) || isRetryable(err) || isAny(err, ErrQuota)
 }

@@ -241,7 +241,7 @@ func (c *Client) onceLeading(
 		waits.confirm(int(at))
 		return err
 	}
-	if errors.Is(err, context.Canceled) && call == "watch:poll" {
+	if errors.Is(err, context.Canceled) && (call == "watch:poll" || call == "services:get") {
 		return err // a watch or a follower has ended, which says nothing about the member
 	}
 

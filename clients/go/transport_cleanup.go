@@ -37,7 +37,7 @@ func (c *Client) startCleanup(call string, body Fields) *cleanup {
 		defer func() { <-c.cleanups.senders }()
 		for {
 			u.err = c.Change(ctx, call, body, nil)
-			if !isTemporary(u.err) || !sleep(ctx, pauseMax) {
+			if !mustResend(u.err) || !sleep(ctx, pauseMax) {
 				return
 			}
 		}

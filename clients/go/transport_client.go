@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"log/slog"
@@ -101,6 +102,33 @@ func (c *Client) redirect(call string, body Fields) (*Client, Fields, error) {
 		body = Fields{"namespace": c.givenNamespace}.with(body)
 	}
 	return target.Client.(*Client), body, nil
+}
+
+// nameScope is where a name has its meaning. Clients with equal scopes see the same objects.
+type nameScope struct {
+	cluster   uint64 // 0 until a member has responded
+	namespace string
+}
+
+func (c *Client) nameScope() nameScope {
+	target, _, err := c.redirect("", nil)
+	if err != nil {
+		target = c
+	}
+	return nameScope{target.cluster.Load(), cmp.Or(target.namespace, c.givenNamespace, "default")}
+}
+
+// learnNameScope is like nameScope, but asks for the cluster's id if that is not known yet.
+func (c *Client) learnNameScope(ctx context.Context) (nameScope, error) {
+	if scope := c.nameScope(); scope.cluster != 0 {
+		return scope, nil
+	}
+
+	err := c.Read(ctx, "locks:get", Fields{"name": "-", "stale": true}, nil)
+	if scope := c.nameScope(); scope.cluster != 0 { // a refusal has the id too
+		return scope, nil
+	}
+	return c.nameScope(), err
 }
 
 const (

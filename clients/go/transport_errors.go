@@ -240,18 +240,6 @@ func isRetryable(err error) bool {
 	return errors.Is(err, ErrUnknown) || errors.Is(err, ErrUnavailable)
 }
 
-// obstacleOf returns the kind of reason that holds up a background loop, or "" for nil. A loop logs
-// only when that changes.
-func obstacleOf(err error) Code {
-	if refused := finalRefusal(err); refused != nil {
-		return refused.Code
-	}
-	if err != nil {
-		return ErrNoQuorum // all outages are one reason
-	}
-	return ""
-}
-
 func isAny(err error, codes ...Code) bool {
 	return slices.ContainsFunc(codes, func(code Code) bool { return errors.Is(err, code) })
 }

@@ -36,9 +36,9 @@ type retrier struct {
 	firstSent time.Duration // the first try that may have been applied
 	wasSent   bool
 
-	failures    int
-	sinceOutage int // how many tries in a row have failed for another reason
-	cause       error
+	failures        int
+	lastingFailures int // how many tries in a row have failed in a way that waiting does not cure
+	cause           error
 }
 
 func (c *Client) newRetrier(ctx context.Context, r request, work *begunWork, now time.Duration) retrier {
@@ -74,7 +74,7 @@ func (r *retrier) left(now time.Duration) time.Duration {
 }
 
 func (r *retrier) waitsOutOutage(now time.Duration) bool {
-	return r.sinceOutage < r.members && r.work.allowsWaiting(now-r.lastAlive)
+	return r.lastingFailures < r.members && r.work.allowsWaiting(now-r.lastAlive)
 }
 
 // beginTry returns the time limit of the next try. If that is not positive, the call is over.
@@ -144,9 +144,9 @@ func (r *retrier) tryFailed(now time.Duration, sent bool, err error) (mustPause 
 	}
 
 	r.failures++
-	r.sinceOutage++
-	if isOutage(err) {
-		r.sinceOutage = 0
+	r.lastingFailures++
+	if isTransient(err) {
+		r.lastingFailures = 0
 	}
 	return r.failures%r.members == 0
 }
@@ -192,7 +192,7 @@ func weightOf(err error) int {
 		return 4
 	case errors.Is(err, ErrStoreUnavailable):
 		return 3
-	case isTLSRefusal(err):
+	case !isTransient(err):
 		return 2
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, errLookupPending):
 		return 0
@@ -209,8 +209,8 @@ func finalRefusal(err error) *RefusedError {
 	return refused
 }
 
-// isOutage reports whether the cause of a failed try may end without a change of configuration.
-func isOutage(err error) bool {
+// isTransient reports whether the cause of a failed try may end without a change of configuration.
+func isTransient(err error) bool {
 	var unexpected unexpectedResponseError
 	if errors.As(err, &unexpected) {
 		return unexpected.status >= http.StatusInternalServerError

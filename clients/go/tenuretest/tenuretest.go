@@ -327,7 +327,7 @@ func (s *Server) suspendedJobs(queue, state, name string) (ids []string) {
 	}
 }
 
-// RevokeLock takes a lock or a leadership from its holders. Writes with RequireLock fail at once.
+// RevokeLock takes a lock or a leadership from its holders. Their fenced writes fail at once.
 // The holder's Check and Context notice it with the next renewal, after at most a third of the TTL.
 func (s *Server) RevokeLock(name string) {
 	s.t.Helper()

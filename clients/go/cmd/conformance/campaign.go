@@ -23,6 +23,7 @@ type campaign struct {
 	stuck  int
 	finish chan line // receives the `campaign.finish` for the newest term
 	result any
+	ctx    context.Context // of the newest term
 }
 
 type term struct {
@@ -40,7 +41,8 @@ func startCampaign(client *tenure.Client, l line) *campaign {
 	go func() {
 		defer close(c.ended)
 		c.err = client.RunAsLeader(ctx, l.Args.Name, work,
-			tenure.Value(text(l.Args.Value)), tenure.TTL(l.Args.TTL.duration()), tenure.OnStuck(count))
+			tenure.Value(text(l.Args.Value)), tenure.TTL(l.Args.TTL.duration()), tenure.OnStuck(count),
+			tenure.Priority(l.Args.Priority), tenure.LockDelay(l.Args.LockDelay.duration()))
 	}()
 	return c
 }
@@ -51,11 +53,17 @@ func (c *campaign) update(change func()) {
 	change()
 }
 
+func (c *campaign) context() context.Context {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.ctx
+}
+
 func (c *campaign) work(ctx context.Context, client *tenure.Client, leader *tenure.Lock, l line) error {
 	var index int
 	finish := make(chan line, 1)
 	c.update(func() {
-		index, c.finish, c.result = len(c.terms), finish, nil
+		index, c.finish, c.result, c.ctx = len(c.terms), finish, nil, ctx
 		c.terms = append(c.terms, term{Token: leader.Token(), Running: true})
 	})
 	defer c.update(func() { c.terms[index].Running = false })
@@ -68,7 +76,7 @@ func (c *campaign) work(ctx context.Context, client *tenure.Client, leader *tenu
 	for told := ctx.Done(); ; {
 		select {
 		case <-writes:
-			client.Put(ctx, l.Args.Writes, strconv.FormatUint(leader.Token(), 10), tenure.RequireLock(leader))
+			client.Put(ctx, l.Args.Writes, strconv.FormatUint(leader.Token(), 10))
 		case <-told:
 			told = nil
 			c.update(func() { c.terms[index].Told = true })
@@ -76,6 +84,12 @@ func (c *campaign) work(ctx context.Context, client *tenure.Client, leader *tenu
 				return ctx.Err()
 			}
 		case order := <-finish:
+			if len(order.Args.Put) > 0 {
+				if err := putBriefly(ctx, client, order.Args.Put[0].Key); err != nil {
+					return workError{err}
+				}
+				continue
+			}
 			if order.Args.Error != "" {
 				return workError{errors.New(order.Args.Error)}
 			}
@@ -85,6 +99,13 @@ func (c *campaign) work(ctx context.Context, client *tenure.Client, leader *tenu
 			return nil
 		}
 	}
+}
+
+func putBriefly(ctx context.Context, client *tenure.Client, key string) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	_, err := client.Put(ctx, key, "x")
+	return err
 }
 
 func (c *campaign) call(l line) (response, error) {

@@ -96,11 +96,30 @@ type line struct {
 		Lingers                                 bool
 		Writes, Error, Contains                 string
 		Callback                                ms `json:"callback_ms"`
-		If, Put                                 []struct {
-			Key   string
-			Value *string
-		}
+		If                                      []keyValue
+		Put                                     putArgument
+		How, Inside                             string
+		Unfenced                                bool
+		OtherClient                             bool `json:"other_client"`
+		LockDelay                               ms   `json:"lock_delay_ms"`
 	}
+}
+
+type keyValue struct {
+	Key   string
+	Value *string
+}
+
+// putArgument has the writes of `txn`, or the key of `campaign.finish`.
+type putArgument []keyValue
+
+func (p *putArgument) UnmarshalJSON(text []byte) error {
+	var key string
+	if json.Unmarshal(text, &key) == nil {
+		*p = putArgument{{Key: key}}
+		return nil
+	}
+	return json.Unmarshal(text, (*[]keyValue)(p))
 }
 
 type ms int64
@@ -219,9 +238,13 @@ type checked interface{ Check() error }
 
 func (d *driver) call(ctx context.Context, l line) (response, error) {
 	c, a := d.client, l.Args
-	if a.Namespace != "" {
+	options := tenure.Options{Namespace: a.Namespace}
+	if l.Call == "settings" {
+		options.Timeout = a.Timeout.duration()
+	}
+	if options.Namespace != "" || options.Timeout > 0 || a.OtherClient {
 		var err error
-		if c, err = tenure.New(tenure.Options{Namespace: a.Namespace}); err != nil {
+		if c, err = tenure.New(options); err != nil {
 			return nil, err
 		}
 	}
@@ -275,6 +298,20 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			return nil, err
 		}
 		return campaign.call(l)
+	case "locked.begin":
+		return d.beginBlock(c, l)
+	case "locked.end":
+		block, err := on[lockBlock](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		return nil, block.Release(ctx)
+	case "fenced.put":
+		block, err := on[fencedWork](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		return nil, writeInside(block, c, l)
 	case "log.warnings":
 		return response{"count": clientLog.countWarnings(a.Contains)}, nil
 	case "lock.put", "leader.put":

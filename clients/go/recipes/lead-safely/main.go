@@ -19,9 +19,7 @@ func main() {
 	publish := func(ctx context.Context, leader *tenure.Lock) error {
 		for ctx.Err() == nil {
 			fmt.Println(os.Args[1], "publishes its address")
-			_, err := client.Transaction().Require(leader).
-				Then(tenure.OpPut("address", os.Args[1]+":5432")).Commit(ctx)
-			if err != nil {
+			if _, err := client.Put(ctx, "address", os.Args[1]+":5432"); err != nil {
 				log.Print(err) // after a loss, ctx ends too
 			}
 			time.Sleep(100 * time.Millisecond)

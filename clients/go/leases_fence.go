@@ -1,0 +1,142 @@
+package tenure
+
+// The fence by default: a write of keys requires each lock that its context comes from.
+//
+// A lock that was released in time is no longer required, so a goroutine may outlive it. A lock
+// that was lost refuses writes for ever, because the next holder may have written since.
+//
+// Only the response to a release shows which of the two has happened. Until it arrives, writes
+// still require the lock. If the release overtakes a write, the write is sent again without it.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// enclosingLocksKey is the key under which a context has its locks, the outermost first.
+type enclosingLocksKey struct{}
+
+func enclosingLocks(ctx context.Context) []*Lock {
+	locks, _ := ctx.Value(enclosingLocksKey{}).([]*Lock)
+	return locks
+}
+
+func withEnclosingLock(ctx context.Context, lock *Lock) context.Context {
+	locks := slices.DeleteFunc(slices.Clone(enclosingLocks(ctx)), (*Lock).isReleased)
+	return context.WithValue(ctx, enclosingLocksKey{}, append(locks, lock))
+}
+
+// outsideLocks returns a context for work that does not belong to the locks of ctx.
+func outsideLocks(ctx context.Context) context.Context {
+	return context.WithValue(ctx, enclosingLocksKey{}, []*Lock(nil))
+}
+
+// sendFenced calls send with the enclosing locks that a write must require, besides the named ones.
+func (c *Client) sendFenced(ctx context.Context, named []*Lock, send func(fences []*Lock) error) (err error) {
+	defer observeFailure(ctx, &err)
+	fences, err := c.fencesOf(ctx, named)
+	if err != nil {
+		return err
+	}
+
+	for {
+		for _, lock := range fences {
+			if loss := lock.loss(); loss != nil {
+				return lock.explainFence(loss)
+			}
+		}
+
+		err := send(fences)
+		if !provesLoss(err) {
+			return err
+		}
+
+		for _, lock := range fences {
+			lock.awaitRelease(unobserved(ctx))
+		}
+		count := len(fences)
+		if fences = slices.DeleteFunc(fences, (*Lock).isReleased); len(fences) == count {
+			return explainRefusal(err, fences)
+		}
+	}
+}
+
+// explainRefusal extends the server's refusal if one of the fences has caused it.
+func explainRefusal(err error, fences []*Lock) error {
+	if refused := finalRefusal(err); refused != nil {
+		for _, lock := range fences {
+			if refused.Facts["name"] == lock.name && refused.Facts["presented"] == fmt.Sprint(lock.token) {
+				return lock.explainFence(err)
+			}
+		}
+	}
+	return err
+}
+
+// explainFence says why a write has required a lock that it does not name.
+func (l *Lock) explainFence(err error) error {
+	return fmt.Errorf("%w. The write has the context of the lock %q. "+
+		"To write without that lock, pass tenure.Unfenced()", err, l.name)
+}
+
+// fencesOf returns the unreleased locks of ctx in this client's cluster and namespace, except for
+// the named ones.
+func (c *Client) fencesOf(ctx context.Context, named []*Lock) (fences []*Lock, _ error) {
+	for _, lock := range enclosingLocks(ctx) {
+		theirs := lock.session.client.nameScope()
+		if lock.isReleased() || slices.Contains(named, lock) || theirs.namespace != c.nameScope().namespace {
+			continue
+		}
+
+		ours, err := c.learnNameScope(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if ours == theirs {
+			fences = append(fences, lock)
+		}
+	}
+	return fences, nil
+}
+
+// loss returns why the lock is lost, or was before its release. Otherwise it returns nil.
+func (l *Lock) loss() error {
+	select {
+	case <-l.lost:
+		if !errors.Is(l.lossCause, ErrLost) { // a server has refused the release
+			return fmt.Errorf("tenure: %w: %w", ErrLost, l.lossCause)
+		}
+		return l.lossCause
+	default:
+	}
+
+	err := l.check()
+	if l.wasReleasedInTime.Load() {
+		return nil
+	}
+	return cmp.Or(err, l.handler.check())
+}
+
+// isReleased reports whether the release is over, and nothing has shown a loss.
+func (l *Lock) isReleased() bool {
+	select {
+	case <-l.released:
+		return !l.wasLost()
+	default:
+		return false
+	}
+}
+
+// awaitRelease waits for the outcome of a release that has begun in time, or until ctx ends.
+func (l *Lock) awaitRelease(ctx context.Context) {
+	if !l.wasReleasedInTime.Load() {
+		return
+	}
+	select {
+	case <-l.released:
+	case <-ctx.Done():
+	}
+}
