@@ -1,6 +1,7 @@
 // The driver for the conformance suite. It reads calls as lines of JSON, and writes the outcome of
 // each one when it ends. `tests/conformance` describes the calls.
 
+import { AsyncResource } from "node:async_hooks";
 import http from "node:http";
 import { createRequire } from "node:module";
 import type { AddressInfo } from "node:net";
@@ -65,6 +66,22 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "leader.state": (_, held: tenure.LockGuard) => ({ lost: held.isLost }),
   "leader.resign": (_, held: tenure.LockGuard) => held.release(),
   "leader.put": put,
+
+  "locked.begin": ({ name, ttl_ms, inside }) =>
+    new Promise((resolve, reject) => {
+      const enter = (held: tenure.LockGuard) =>
+        new Promise<void>((leave) => {
+          resolve([{ context: new AsyncResource("block"), leave, done: () => done }, { token: held.token }]);
+        });
+      const begin = () => client.lock(name, { ttl: ms(ttl_ms) }, enter);
+      const done: Promise<void> = inside ? made.get(inside).context.runInAsyncScope(begin) : begin();
+      done.catch(reject);
+    }),
+  "locked.end": (_, block: Block) => {
+    block.leave();
+    return block.done();
+  },
+  "fenced.put": async (args, { context }: Block | Campaign) => void (await context.runInAsyncScope(write, null, args)),
 
   campaign: (args) => [new Campaign(args), {}],
   "campaign.state": (_, campaign: Campaign) => campaign.state(),
@@ -250,8 +267,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "register.end": (_, registration: tenure.Registration) => registration.deregister(),
   find: async ({ service, tags }) => ({ instances: await client.registry().find(service, { tags }) }),
 
-  settings: ({ name, default: otherwise, file, callback_ms, namespace, max, instance }) => {
-    const own = clientIn(namespace);
+  settings: ({ name, default: otherwise, file, callback_ms, namespace, max, instance, timeout_ms }) => {
+    const own = timeout_ms ? new tenure.Client({ namespace, timeout: ms(timeout_ms) }) : clientIn(namespace);
     const parse = max === undefined ? undefined : (content: string) => requireAtMost(max, content);
     return follow(
       (onChange) => own.settings(name, { default: otherwise, file, instance, parse, onChange }),
@@ -282,6 +299,25 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
 
 async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object> {
   return { revision: await client.put(key, value, { requireLock: held }) };
+}
+
+/** The block of a lock, which stays open until `leave`. */
+interface Block {
+  context: AsyncResource;
+  leave(): void;
+  /** Resolves when the lock is released. */
+  done(): Promise<void>;
+}
+
+/** Makes a write that names no lock. */
+function write({ key, value, how, unfenced, namespace, other_client }: Args): Promise<unknown> {
+  const own = other_client ? new tenure.Client({ namespace }) : clientIn(namespace);
+  const options = unfenced ? { fence: false } : {};
+
+  if (how === "delete") return own.delete(key, options);
+  if (how === "update") return own.update(key, () => value, options);
+  if (how === "txn") return own.transaction({ then: [{ put: { key, value } }] }, options);
+  return own.put(key, value, options);
 }
 
 function aborted(signal: AbortSignal): Promise<void> {
@@ -322,9 +358,18 @@ class Campaign {
   #stuck = 0;
   #hasEnded = false;
   finish = (_outcome: Args) => {};
+  /** The context of the latest term's work. */
+  context = new AsyncResource("term");
 
-  constructor({ name, value, ttl_ms, ...work }: Args) {
-    const options = { value, ttl: ms(ttl_ms), signal: this.stop.signal, onStuck: () => (this.#stuck += 1) };
+  constructor({ name, value, ttl_ms, priority, lock_delay_ms, ...work }: Args) {
+    const options = {
+      value,
+      ttl: ms(ttl_ms),
+      priority,
+      lockDelay: ms(lock_delay_ms),
+      signal: this.stop.signal,
+      onStuck: () => (this.#stuck += 1),
+    };
     this.done = client.runAsLeader(name, options, (held) => this.#work(held, work));
     void this.done.catch(() => {}).then(() => (this.#hasEnded = true));
   }
@@ -336,12 +381,17 @@ class Campaign {
   async #work(held: tenure.LockGuard, { lingers, writes }: Args): Promise<string | undefined> {
     const term = { token: held.token, told: false, running: true };
     this.#terms.push(term);
+    this.context = new AsyncResource("term");
 
-    const write = () => client.put(writes, `${held.token}`, { requireLock: held }).catch(() => {});
-    const writer = writes && setInterval(write, 100);
+    const writeToken = () => client.put(writes, `${held.token}`).catch(() => {});
+    const writer = writes && setInterval(writeToken, 100);
 
-    const { result, error } = await new Promise<Args>((finish) => {
-      this.finish = finish;
+    const { result, error, cause } = await new Promise<Args>((finish) => {
+      const put = (key: string) =>
+        within(1000)
+          .put(key, "x")
+          .catch((cause) => finish({ error: "the put failed", cause }));
+      this.finish = AsyncResource.bind((order: Args) => void (order.put ? put(order.put) : finish(order)));
       void aborted(held.signal).then(() => {
         term.told = term.running;
         if (!lingers) finish({});
@@ -350,7 +400,7 @@ class Campaign {
 
     clearInterval(writer);
     term.running = false;
-    if (error !== undefined) throw new WorkError(error);
+    if (error !== undefined) throw new WorkError(error, { cause });
     return result;
   }
 }

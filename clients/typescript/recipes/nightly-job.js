@@ -7,6 +7,6 @@ const options = { wait: "1h", signal: stopSignal() };
 await client.lock("jobs/nightly", options, async (held) => {
   console.log("making the report");
   await sleep(3000, undefined, { signal: held.signal }); // here you make the report
-  await client.put("report", `made by ${process.argv[2]}`, { requireLock: held });
+  await client.put("report", `made by ${process.argv[2]}`);
   console.log("done");
 });

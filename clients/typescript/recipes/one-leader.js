@@ -8,8 +8,8 @@ const name = process.argv[2] ?? "unnamed";
 await client.runAsLeader("scheduler", { value: name, signal: stopSignal() }, async (term) => {
   appendFileSync("leaders.log", `${name} leads\n`);
   while (!term.signal.aborted) {
-    // Here you start what is due. An error that escapes would end the call.
-    await client.put("plan", `made by ${name}`, { requireLock: term }).catch(console.error);
+    // Here you start what is due. A loss or an outage ends only this term.
+    await client.put("plan", `made by ${name}`);
     await sleep(500);
   }
 });

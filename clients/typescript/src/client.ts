@@ -8,6 +8,7 @@ import { QUEUE_OPTIONS, type QueueSettings, wireSettings } from "./jobs/queue-se
 import { Schedule } from "./jobs/schedule.js";
 import { type Handler, work, WORKER_OPTIONS, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
 import { CAMPAIGN_OPTIONS, type CampaignOptions, runAsLeader } from "./leases/campaign.js";
+import { WRITE_OPTIONS, type WriteOptions } from "./leases/fence.js";
 import { refuseIfAbandoned } from "./leases/lease.js";
 import { lock, LOCK_OPTIONS, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
 import { noteBindings, Session, SESSION_OPTIONS, type SessionOptions } from "./leases/session.js";
@@ -26,14 +27,14 @@ import {
   PUT_OPTIONS,
   type PutOptions,
   type Requirements,
-  requirements,
   type WireRecord,
+  writeKey,
 } from "./primitives/key-values.js";
 import { followLeader, type Leader, readLeader } from "./primitives/leader.js";
 import { Registry } from "./primitives/registry.js";
 import { type Reservation, reserve, RESERVE_OPTIONS, type ReserveOptions } from "./primitives/reservation.js";
 import { followSettings, type Settings, SETTINGS_OPTIONS, type SettingsOptions } from "./primitives/settings.js";
-import { type Transaction, type TransactionResult, wire } from "./primitives/transaction.js";
+import { transact, type Transaction, type TransactionResult } from "./primitives/transaction.js";
 import { type Watch, watch, WATCH_OPTIONS, type WatchOptions } from "./primitives/watch.js";
 import {
   checkOptions,
@@ -88,7 +89,9 @@ export class Client {
    * at once or after `wait`, and `work` never runs. If the lock is lost before `work` has ended,
    * this throws a `LostError`: another caller may have held it in the meantime.
    *
-   * Without `work` it returns the lock, for `await using` or `release()`.
+   * `put`, `update`, `delete` and `transaction` in `work` require the lock: see `WriteOptions`.
+   *
+   * Without `work` it returns the lock, for `await using` or `release()`. Writes must then name it.
    */
   lock<T>(name: string, options: LockOptions, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
   lock<T>(name: string, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
@@ -120,7 +123,11 @@ export class Client {
    * running 30 s after a loss, the process exits with code 1, unless you give `onStuck`.
    *
    * If `work` ends while this process leads, this steps down and passes on its result or error. But
-   * an error ends only the term if no server confirms the step-down while the lease lasts.
+   * an error ends only the term if it is, or is caused by, that of a call which has met an outage.
+   * The next campaign then begins after 250 ms, and that pause doubles with each such term, up to
+   * the TTL. Any other error ends only the term if no server confirms the step-down while the lease
+   * lasts. Writes in `work` require the lock: see `WriteOptions`.
+   *
    * `signal` or `close()` stops it: it aborts `term.signal`, waits for `work`, steps down, and
    * returns `undefined`.
    *
@@ -186,16 +193,17 @@ export class Client {
 
   /**
    * Writes a key and returns its revision. Throws a `ConflictError` if `ifRevision` does not hold,
-   * and a `FencedError` or `LostError` if a required lock is lost.
+   * and a `FencedError` or `LostError` if a required lock is lost, such as that of an enclosing
+   * block.
    */
-  async put(key: string, value: string | Uint8Array, ...rest: [options?: PutOptions & CallOptions]): Promise<number> {
+  async put(key: string, value: string | Uint8Array, ...rest: [options?: PutOptions & WriteOptions]): Promise<number> {
     const options = optionsOf("put", rest, PUT_OPTIONS);
     refuseMissing(options, "session");
 
-    const body = { key, ...content("value", value), session: options.session?.id, ...requirements(options) };
+    const body = { key, ...content("value", value), session: options.session?.id };
     noteBindings(body);
     type Put = { header: { revision: string } };
-    return Number((await named("put", this.#calls.change<Put>("/v1/kv:put", body, options))).header.revision);
+    return Number((await named("put", writeKey<Put>(this.#calls, "/v1/kv:put", body, options))).header.revision);
   }
 
   /**
@@ -209,11 +217,11 @@ export class Client {
   async update(
     key: string,
     change: (text?: string) => string | Promise<string>,
-    ...rest: [options?: CallOptions]
+    ...rest: [options?: WriteOptions]
   ): Promise<number> {
-    const options = optionsOf("update", rest, CALL_OPTIONS);
+    const options = optionsOf("update", rest, WRITE_OPTIONS);
     for (let tries = 1; ; tries++) {
-      const before = await this.get(key, options);
+      const before = await this.get(key, { signal: options.signal });
       const value = await change(before?.value);
       try {
         return await this.put(key, value, { ...options, ifRevision: before?.revision ?? null });
@@ -225,11 +233,10 @@ export class Client {
   }
 
   /** Deletes a key. Returns whether it existed. Requirements fail as in `put`. */
-  async delete(key: string, ...rest: [options?: Requirements & CallOptions]): Promise<boolean> {
+  async delete(key: string, ...rest: [options?: Requirements & WriteOptions]): Promise<boolean> {
     const options = optionsOf("delete", rest, DELETE_OPTIONS);
-    const body = { key, ...requirements(options) };
     type Deleted = { deleted: string };
-    return (await named("delete", this.#calls.change<Deleted>("/v1/kv:delete", body, options))).deleted !== "0";
+    return (await named("delete", writeKey<Deleted>(this.#calls, "/v1/kv:delete", { key }, options))).deleted !== "0";
   }
 
   /**
@@ -329,8 +336,9 @@ export class Client {
    * Follows published settings. If a version is refused, the key is deleted or no server responds,
    * the program keeps its value, which is then stale. At the start, that is the value in `file`.
    *
-   * Without such a value, it uses `default` if nothing is published or no server responds. It
-   * throws for a refused version, login, certificate or permission, or an unknown namespace.
+   * It starts with `default` only if nothing is published. In an outage, it tries until the client's
+   * timeout, and then needs `file` to know that. Without a value in `file`, it also throws for a
+   * refused version, login, certificate or permission, or an unknown namespace.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   async settings<T = any>(name: string, ...rest: [options?: SettingsOptions<T>]): Promise<Settings<T>> {
@@ -388,12 +396,10 @@ export class Client {
     return work ? reservation.run(work) : reservation;
   }
 
-  /** Makes several changes in one step, or none of them. */
-  async transaction(transaction: Transaction, ...rest: [options?: CallOptions]): Promise<TransactionResult> {
-    const options = optionsOf("transaction", rest, CALL_OPTIONS);
-    const body = wire(transaction);
-    noteBindings(body);
-    return named("transaction", this.#calls.change("/v1/txn:run", body, options));
+  /** Makes several changes in one step, or none of them. It is fenced like a `put`. */
+  async transaction(transaction: Transaction, ...rest: [options?: WriteOptions]): Promise<TransactionResult> {
+    const options = optionsOf("transaction", rest, WRITE_OPTIONS);
+    return named("transaction", transact(this.#calls, transaction, options));
   }
 
   /**

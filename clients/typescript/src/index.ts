@@ -39,6 +39,7 @@ export { Snooze } from "./jobs/job-failure.js";
 export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./jobs/job-handle.js";
 export type { DroppedValue, JobState, JobStatus } from "./jobs/job-result.js";
 export type { CampaignOptions } from "./leases/campaign.js";
+export type { WriteOptions } from "./leases/fence.js";
 export type { Leader } from "./primitives/leader.js";
 export { LockGuard, type LockOptions } from "./leases/lock.js";
 export type { Entry, PutOptions, Requirements } from "./primitives/key-values.js";
@@ -62,7 +63,8 @@ export {
 export { retryableIfRefused } from "./once/outcome.js";
 export type { QueueSettings } from "./jobs/queue-settings.js";
 export type { Health, Registration } from "./primitives/registration.js";
-export { pickInstance, type RegisterOptions, type Registry, type ServiceInstance } from "./primitives/registry.js";
+export { pickInstance, type RegisterOptions, type Registry } from "./primitives/registry.js";
+export type { ServiceInstance } from "./primitives/instances.js";
 export { Reservation, type ReserveOptions } from "./primitives/reservation.js";
 export type { Schedule, ScheduleInfo, ScheduleOptions } from "./jobs/schedule.js";
 export { Session, type SessionOptions } from "./leases/session.js";

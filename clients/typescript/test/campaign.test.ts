@@ -84,6 +84,31 @@ test("work that returns during an outage passes on its result at the deadline, a
   assert.equal(terms.length, 1);
 });
 
+test("an error that is caused by an outage ends only its term, and the next one begins after a pause", async () => {
+  const { term, done } = campaign("limited");
+  const first = await term(0);
+  const cause = internal("transport/errors").refused({ code: "RATE_LIMITED", detail: "too many calls", facts: {} });
+
+  const began = performance.now();
+  first.fail(new Error("no prices", { cause }));
+  const second = await term(1);
+
+  assert(performance.now() - began >= 240);
+  assert.match(warningsOf("limited").join(), /only its term ends: .*too many calls/);
+  second.fail(new DOMException("not from a call", "TimeoutError"));
+  await assert.rejects(done, /not from a call/);
+});
+
+test("the pause between terms doubles up to the TTL, and a long term resets it", () => {
+  const { termPauseMs } = internal("leases/campaign");
+
+  let pauseMs = 0;
+  const pauses = Array.from({ length: 6 }, () => (pauseMs = termPauseMs(pauseMs, 2999, 3000)));
+
+  assert.deepEqual(pauses, [250, 500, 1000, 2000, 3000, 3000]);
+  assert.equal(termPauseMs(pauseMs, 3000, 3000), 250);
+});
+
 test("work that fails during an outage ends only its term", async () => {
   const proxy = await TestProxy.to(address);
   const { term, done } = campaign("failed", {}, new Client({ endpoints: proxy.address }));

@@ -11,12 +11,18 @@ import { logOf } from "./logs.js";
 import { LONG } from "./patience.js";
 import { nowhere, Program, serve, serveRestored, soon, TestProxy, until } from "./server.js";
 
-const { client, address } = await serve();
+const { client, address, directory } = await serve();
 
 const publish = (key: string, value: number, admin = client) =>
   admin.change("configs:publish", { key, content: `${value}` });
 /** Node.js prints process warnings with `console.error`, so this counts them too. */
 const countOf = (name: string, text: string) => logOf(name).filter((message) => message.includes(text)).length;
+/** Returns a last known file that lets a program start with its default in an outage. */
+async function fileWithoutVersion(key: string): Promise<string> {
+  const file = join(directory, key);
+  (await client.settings(key, { default: 0, file })).close();
+  return file;
+}
 /** Runs a program that has a `client`. */
 const start = (source: string, endpoints = address) => {
   const prelude = 'import { Client } from "tenure-client"; const client = new Client({ timeout: "2s" });';
@@ -71,7 +77,8 @@ describe("waiting for a change", { concurrency: true }, () => {
       'const it = await client.settings("alive", { default: 0 }); console.log("started"); await it.changed();',
     );
     const idle = start('await client.settings("alive", { default: 0, onChange() {} });');
-    const cutOff = start('await client.settings("alive", { default: 0 });', nowhere);
+    const file = await fileWithoutVersion("alive");
+    const cutOff = start(`await client.settings("alive", { default: 0, file: "${file}" });`, nowhere);
     assert.deepEqual([await idle.ended, await cutOff.ended], [0, 0]);
     await waiting.says("started");
 
@@ -243,7 +250,7 @@ describe("faults", { concurrency: true }, () => {
     process.env.TENURE_PASSWORD_FILE = file;
     const root = new Client({ endpoints: proxy.address, user: "root", timeout: "3s" });
     delete process.env.TENURE_PASSWORD_FILE;
-    using settings = await root.settings("unanswered", { default: 0 });
+    using settings = await root.settings("unanswered", { default: 0, file: await fileWithoutVersion("unanswered") });
 
     writeFileSync(file, "new secret\n");
 
@@ -262,7 +269,7 @@ test("a leader is followed from before its election until after its resignation"
   assert.equal(await soon("the resignation", leader.changed()), undefined);
 });
 
-test("a follower without a default fails with the error of its first read", async () => {
+test("a follower fails with the error of its first read", async () => {
   const away = new Client({ endpoints: nowhere, timeout: "100ms" });
   const lost = new Client({ endpoints: address, namespace: "unknown" });
 

@@ -152,6 +152,8 @@ test("a merge needs to know which payload wins, unless there is none or it is a 
 
   await refuses(() => direct.enqueue("prices", { cents: 5 }, { mergeKey: "lamp" }), /"replace".*"return"/);
   await refuses(() => direct.transaction({ then: [{ enqueue }] }), /"replace".*"return"/);
+  const job_enqueue = { queue: "prices", jobs: [{ payload: "5", merge_key: "lamp" }] };
+  await refuses(() => direct.transaction({ then: [{ job_enqueue }] }), /"REPLACE_PAYLOAD".*"RETURN_EXISTING"/);
 
   for (const payload of ["", null, new Uint8Array()]) await direct.enqueue("prices", payload, { mergeKey: "lamp" });
   await direct.schedule("prices").put("@daily", "prices", "all", { mergeKey: "lamp" });

@@ -6,7 +6,7 @@ import { describe, test } from "node:test";
 import { Client, InvalidError, pickInstance, type ServiceInstance } from "tenure-client";
 
 import { logOf } from "./logs.js";
-import { internal, LONG, LONG_MS } from "./patience.js";
+import { LONG, LONG_MS } from "./patience.js";
 import { serve, soon, TestProxy, until } from "./server.js";
 
 const { client, address } = await serve();
@@ -25,29 +25,43 @@ async function healthOf(service: string): Promise<string[]> {
 }
 
 describe("a registration", { concurrency: true }, () => {
-  test("it does not deregister its successor at the same address", async () => {
-    const old = await register("deployed", "a");
-    const successor = await register("deployed", "a");
-
-    await old.deregister();
-    assert.deepEqual(idsOf(await registry.find("deployed")), ["a"]);
-
-    await successor.deregister();
-    assert.deepEqual(await registry.find("deployed"), []);
-  });
-
-  test("its health does not hide its successor at the same address", async () => {
-    const old = await register("succeeded", "a");
-    await register("succeeded", "a");
-
-    await old.setHealth("critical", "stopping");
-
-    assert.deepEqual(await healthOf("succeeded"), ["PASSING", ""]);
-  });
-
   const rival = (service: string, address: string) =>
     client.change("services:register", { service, instance: "a", address, port: 90, check: { ttl_ms: LONG_MS } });
   const portsOf = async (service: string) => (await registry.find(service)).map(({ port }) => port);
+
+  test("neither its health nor its end affects a successor at the same address", async () => {
+    const old = await register("succeeded", "a");
+    await rival("succeeded", "10.0.0.7");
+
+    await old.setHealth("critical", "stopping");
+    await old.deregister();
+
+    assert.deepEqual(await portsOf("succeeded"), [90]);
+  });
+
+  test("it ends for good if any client of this process registers the instance again", async () => {
+    const first = await register("warmed", "a");
+    const second = await register("warmed", "a", new Client({ endpoints: address, namespace: "default" }));
+
+    await assert.rejects(first.setHealth("critical"), InvalidError);
+    await first.deregister();
+    assert.deepEqual(await healthOf("warmed"), ["PASSING", ""]);
+
+    const third = await register("warmed", "a");
+    await assert.rejects(second.setHealth("critical"), InvalidError);
+    await third.deregister();
+    assert.deepEqual([await healthOf("warmed"), logOf("warmed")], [[], []]);
+  });
+
+  test("the same id in another namespace is another instance", async () => {
+    await client.change("namespaces:create", { name: "team" });
+    const first = await register("namesake", "a");
+
+    await register("namesake", "a", new Client({ endpoints: address, namespace: "team" }));
+
+    await first.setHealth("warning", "slow");
+    assert.deepEqual(await healthOf("namesake"), ["WARNING", "slow"]);
+  });
 
   test("once replaced, it stands by, and returns with its health when the other process ends", async () => {
     const proxy = await TestProxy.to(address);
@@ -157,54 +171,14 @@ describe("following a service", { concurrency: true }, () => {
     assert.deepEqual(seen, [[], ["a"], []]);
   });
 
-  /** Follows a service whose only instance vanishes while the follower is cut off. */
-  async function followThroughOutage(service: string) {
+  test("if no instance returns after an outage, the list becomes empty", async () => {
     const proxy = await TestProxy.to(address);
-    const registration = await register(service, "old");
-    const follower = await new Client({ endpoints: proxy.address }).registry().follow(service);
+    const registration = await register("gone", "old");
+    const follower = await new Client({ endpoints: proxy.address }).registry().follow("gone");
 
     proxy.isDown = true;
     proxy.cut();
     await registration.deregister();
-    return { proxy, follower };
-  }
-
-  test("after an outage, it waits for instances to return before it believes an empty list", async () => {
-    const { proxy, follower } = await followThroughOutage("returning");
-    const reads = proxy.count("services:get");
-
-    proxy.isDown = false;
-    await until("it has read the empty list", () => proxy.count("services:get") > reads + 1);
-    await register("returning", "new");
-
-    assert.deepEqual(idsOf(await soon("the change", follower.changed())), ["new"]);
-  });
-
-  test("after a refused long poll, it believes an empty list at once", async () => {
-    const { Registry } = internal("primitives/registry");
-    const quota = internal("transport/errors").refused({ code: "QUOTA", facts: {}, retryable: true });
-    const lists = [
-      [{ instance: "old", port: 0, health: "PASSING" }],
-      [],
-      [{ instance: "new", port: 0, health: "PASSING" }],
-    ];
-    const calls = {
-      closed: new AbortController().signal,
-      once: () => Promise.reject(quota),
-      readInBackground: async (path: string) =>
-        path === "/v1/services:get" ? { instances: lists.shift() ?? [] } : { resume: "cursor" },
-    };
-    const seen: string[][] = [];
-
-    using _ = await new Registry({ active: calls }).follow("limited", { onChange: (it: []) => seen.push(idsOf(it)) });
-
-    await until("the second instance", () => seen.flat().includes("new"));
-    assert.deepEqual(seen.slice(0, 3), [["old"], [], ["new"]]);
-  });
-
-  test("if none returns, the list becomes empty", async () => {
-    const { proxy, follower } = await followThroughOutage("gone");
-
     proxy.isDown = false;
 
     assert.deepEqual(await soon("the change", follower.changed()), []);

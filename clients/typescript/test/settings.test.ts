@@ -15,8 +15,8 @@ const { client, address } = await serve();
 const directory = mkdtempSync(join(tmpdir(), "tenure-settings-"));
 after(() => rmSync(directory, { recursive: true }));
 
-const publish = (key: string, content: unknown) =>
-  client.change("configs:publish", { key, content: JSON.stringify(content) });
+const publish = (key: string, content: unknown, admin = client) =>
+  admin.change("configs:publish", { key, content: JSON.stringify(content) });
 /** A client that cannot reach a server. */
 const away = () => new Client({ endpoints: nowhere, timeout: "100ms" });
 
@@ -24,7 +24,7 @@ describe("settings", { concurrency: true }, () => {
   test("they begin with the default, and follow published changes", async () => {
     const seen: number[] = [];
     const onChange = ({ rate }: { rate: number }) => seen.push(rate);
-    const limits = await client.settings("limits", { default: { rate: 1 }, onChange });
+    const limits = await client.settings("limits", { default: { rate: 1 }, kind: "record", onChange });
     assert.deepEqual([limits.value.rate, limits.version, limits.isStale, logOf("limits")], [1, 0, false, []]);
     await publish("limits", { rate: 100 });
     await until("the first version", () => limits.value.rate === 100);
@@ -47,7 +47,7 @@ describe("settings", { concurrency: true }, () => {
     proxy.cut();
     await until("it is known to be stale", () => there.isStale);
     assert.equal(there.value.rate, 100);
-    const started = await away().settings("kept", { default: { rate: 1 }, file });
+    const started = await away().settings("kept", { default: { rate: 1 }, kind: "record", file });
     assert.deepEqual([started.value.rate, started.isStale], [100, true]);
     await publish("kept", { rate: 200 });
     proxy.isFrozen = false;
@@ -58,7 +58,7 @@ describe("settings", { concurrency: true }, () => {
     started.close();
   });
 
-  test("if the file is empty, truncated or invalid, there are the default and a warning", async () => {
+  test("if the file is empty, truncated or invalid, a start in an outage warns and fails", async () => {
     const file = join(directory, "damaged");
     await publish("damaged", { rate: 100 });
     (await client.settings("damaged", { file })).close();
@@ -73,14 +73,12 @@ describe("settings", { concurrency: true }, () => {
     ];
     for (const damage of spoil) {
       damage();
-      const limits = await away().settings("damaged", { default: { rate: 1 }, file });
-      assert.equal(limits.value.rate, 1);
-      limits.close();
+      const starting = away().settings("damaged", { default: { rate: 1 }, kind: "record", file });
+      await assert.rejects(starting, UnavailableError);
     }
     const ignored = `${file} is ignored: it is damaged`;
     await until("the warnings", () => warnings.filter((it) => it.includes(ignored)).length === 3);
     process.removeListener("warning", listen);
-    await assert.rejects(away().settings("damaged", { file }), UnavailableError);
   });
 
   test("a new file is private, and an existing one keeps its mode and links to it", async () => {
@@ -112,11 +110,48 @@ describe("settings", { concurrency: true }, () => {
     assert.deepEqual([uid, gid], [65534, 65534]);
   });
 
-  test("a start with the default during an outage is stale, and logs an error", async () => {
-    using limits = await away().settings("unreachable", { default: 1 });
+  test("without a file, a start in an outage fails instead of using the default", async () => {
+    await assert.rejects(away().settings("unreachable", { default: 1 }), {
+      name: "UnavailableError",
+      message: /the option `file`/,
+    });
+  });
 
-    assert.deepEqual([limits.value, limits.isStale], [1, true]);
-    assert.match(logOf("unreachable").join(), /cannot follow .* starts with its default/);
+  test("if the key had no version, a start in an outage is stale with the default, and logs that", async () => {
+    const options = { default: 1, file: join(directory, "unpublished") };
+    (await client.settings("never-published", options)).close();
+
+    using limits = await away().settings("never-published", options);
+
+    assert.deepEqual([limits.value, limits.version, limits.isStale], [1, 0, true]);
+    assert.match(logOf("never-published").join(), /cannot follow .* starts with its default/);
+  });
+
+  test("even a refused version ends the file's record of no version", async () => {
+    const options = { default: 1, file: join(directory, "late") };
+    using running = await client.settings("late", options);
+
+    await publish("late", "fast");
+    await until("it is refused", () => running.isStale);
+
+    await assert.rejects(away().settings("late", options), UnavailableError);
+  });
+
+  test("a start outlasts a rate limit", async () => {
+    await client.change("namespaces:create", { name: "busy" });
+    const busy = new Client({ endpoints: address, namespace: "busy" });
+    await publish("rate", 100, busy);
+    await client.change("namespaces:configure", { name: "busy", quota: { requests_per_second: 1 } });
+    await until("the limit", () =>
+      busy.get("any").then(
+        () => false,
+        ({ code }) => code === "RATE_LIMITED",
+      ),
+    );
+
+    using rate = await busy.settings("rate", { default: 1 });
+
+    assert.equal(rate.value, 100);
   });
 
   test("a purge is noticed, even if the next version has the same number", async () => {
@@ -280,16 +315,34 @@ describe("a bad version", { concurrency: true }, () => {
 
 describe("without `parse`, the default is a rough schema", () => {
   let keys = 0;
-  async function read(example: unknown, content: string): Promise<unknown> {
+  async function read(example: unknown, content: string, kind?: "record" | "map"): Promise<unknown> {
     const key = `rough/${keys++}`;
     await client.change("configs:publish", { key, content });
-    using settings = await client.settings(key, { default: example });
+    using settings = await client.settings(key, { default: example, kind });
     return settings.value;
   }
 
+  test("an object with fields needs a kind, even inside an array", async () => {
+    for (const example of [{ rate: 1 }, [{ rate: 1 }]]) {
+      await assert.rejects(read(example, "{}"), { name: "InvalidError", message: /needs `parse`, or a kind/ });
+    }
+    assert.deepEqual(await read({}, '{"eu": 1}'), { eu: 1 });
+  });
+
+  test("a kind that would have no effect is refused", async () => {
+    for (const options of [
+      { default: {}, kind: "struct" },
+      { default: {}, kind: "map", parse: JSON.parse },
+      { default: [], kind: "map" },
+      { kind: "record" },
+    ]) {
+      await assert.rejects(client.settings("any", options as never), { name: "InvalidError", message: /^kind: / });
+    }
+  });
+
   test("a value of another kind is refused", async () => {
     for (const content of ["null", "[]", "1", "true", "fast"]) {
-      await assert.rejects(read({ rate: 1 }, content), /but the default is an object .*`parse`/);
+      await assert.rejects(read({ rate: 1 }, content, "record"), /but the default is an object .*`parse`/);
     }
     assert.equal(await read(1, "2.5"), 2.5);
     assert.deepEqual(await read(null, "[1]"), [1]);
@@ -297,10 +350,10 @@ describe("without `parse`, the default is a rough schema", () => {
 
   test("a field of another kind is refused, unless its default is null", async () => {
     for (const margin of ["null", '"0,30"']) {
-      const reading = read({ eu: { margin: 0.1 } }, `{"eu": {"margin": ${margin}}}`);
+      const reading = read({ eu: { margin: 0.1 } }, `{"eu": {"margin": ${margin}}}`, "record");
       await assert.rejects(reading, /`eu.margin` is .*, but the default is a number/);
     }
-    assert.deepEqual(await read({ limit: null }, '{"limit": 2}'), { limit: 2 });
+    assert.deepEqual(await read({ limit: null }, '{"limit": 2}', "record"), { limit: 2 });
   });
 
   test("a bare null is refused, unless the default is null", async () => {
@@ -311,8 +364,8 @@ describe("without `parse`, the default is a rough schema", () => {
   test("the elements of an array are compared with the default's first one, if that is an object", async () => {
     const example = { tiers: [{ margin: 1 }] };
 
-    await assert.rejects(read(example, '{"tiers": [{"margin": 2}, {"margn": 2}]}'), /`tiers.1.margn` looks like/);
-    await assert.rejects(read(example, '{"tiers": [null]}'), /`tiers.0` is null/);
+    await assert.rejects(read(example, '{"tiers": [{"margin": 2}, {}]}', "record"), /`tiers.1.margin` is missing/);
+    await assert.rejects(read(example, '{"tiers": [null]}', "record"), /`tiers.0` is null/);
     assert.deepEqual(await read([1], '["one"]'), ["one"]);
   });
 
@@ -320,16 +373,22 @@ describe("without `parse`, the default is a rough schema", () => {
     assert.equal(await read("1.0", "1.10"), "1.10");
   });
 
-  test("a key within two edits of a missing one is refused, at any depth", async () => {
-    for (const key of ["margn", "marign", "Margins", "MARGIN", "rgin", "margin_2"]) {
-      const reading = read({ eu: { margin: 1 } }, `{"eu": {"${key}": 2}}`);
-      await assert.rejects(reading, new RegExp(`\`eu.${key}\` looks like a misspelt \`eu.margin\``));
+  test("a record needs all its fields at any depth, and may have others", async () => {
+    const example = { eu: { margin: 1, note: undefined } };
+
+    await assert.rejects(read(example, '{"eu": {"margn": 2}}', "record"), /the field `eu.margin` is missing/);
+    assert.deepEqual(await read(example, '{"eu": {"margin": 2}, "us": 3}', "record"), { eu: { margin: 2 }, us: 3 });
+  });
+
+  test("a map may have any keys, and nothing is merged", async () => {
+    for (const value of [{ "eu-west-2": 100 }, {}]) {
+      assert.deepEqual(await read({ "eu-west-1": 100 }, JSON.stringify(value), "map"), value);
     }
   });
 
-  test("other unknown keys pass, and nothing is merged", async () => {
-    for (const value of [{ mar: 2 }, { margin: 2, margins: 3 }, { uk: 2 }]) {
-      assert.deepEqual(await read({ margin: 1, us: 1 }, JSON.stringify(value)), value);
-    }
+  test("the values of a map are like those of its default", async () => {
+    await assert.rejects(read({ eu: 1 }, '{"us": "1"}', "map"), /`us` is a string, but the default is a number/);
+    await assert.rejects(read({ eu: { margin: 1 } }, '{"us": {}}', "map"), /the field `us.margin` is missing/);
+    await assert.rejects(read({ eu: 1 }, "[]", "map"), /it is an array/);
   });
 });

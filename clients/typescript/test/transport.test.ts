@@ -81,12 +81,12 @@ test("a body of more than 64 MiB is refused", async (t) => {
 test("a try is not sent if its connection is refused", async (t) => {
   const { call, listener } = await rawServer(t, () => {});
   listener.close();
-  await assert.rejects(call(), { sent: false, isOutage: true });
+  await assert.rejects(call(), { sent: false, isTransient: true });
 });
 
 test("a try is not sent if the TLS handshake fails", async (t) => {
   const { call } = await rawServer(t, (socket) => socket.end(OK + BODY), "https");
-  await assert.rejects(call(), { sent: false, isOutage: false });
+  await assert.rejects(call(), { sent: false, isTransient: false });
 });
 
 test("a try is not sent while it waits for a free connection", async (t) => {

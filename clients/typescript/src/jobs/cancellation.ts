@@ -23,7 +23,7 @@ import type { WorkOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { unknownPolicy } from "../once/settle.js";
 import type { Calls } from "../transport/calls.js";
-import { isTemporary, LostError } from "../transport/errors.js";
+import { mustResend, LostError } from "../transport/errors.js";
 import { link } from "../transport/signals.js";
 import { orElse } from "../transport/thrown.js";
 import type { StopState } from "./attempt.js";
@@ -60,7 +60,7 @@ export class Effect extends Execution {
       await job.confirmLease(this.signal);
       return outcome;
     } catch (error) {
-      const hasGivenUp = orElse(false, () => isTemporary(error));
+      const hasGivenUp = orElse(false, () => mustResend(error));
       if (!hasGivenUp) await job.confirmLease(this.signal);
       throw error;
     } finally {

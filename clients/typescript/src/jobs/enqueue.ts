@@ -143,12 +143,17 @@ export function newJob(payload: unknown, options: JobOptions): Body {
 export function mergeableJob(payload: unknown, options: JobOptions): Body {
   const job = newJob(payload, options);
 
-  const hasPayload = payload !== null && Boolean(job.payload || job.payload_bytes);
-  if (!hasPayload || !job.merge_key || job.on_duplicate) return job;
-  throw new InvalidError(
+  const hint =
     "mergeKey: a merge keeps only one payload, so say which. " +
-      'Add onDuplicate: "replace" to keep the newer one, or onDuplicate: "return" to keep the first',
-  );
+    'Add onDuplicate: "replace" to keep the newer one, or onDuplicate: "return" to keep the first';
+  if (payload !== null) refuseSilentMerge(job, hint);
+  return job;
+}
+
+/** Throws if a job in the JSON of the API has a payload and a merge key, but no rule for both. */
+export function refuseSilentMerge(job: unknown, hint: string): void {
+  const { payload, payload_bytes, merge_key, on_duplicate } = (job ?? {}) as Body;
+  if ((payload || payload_bytes) && merge_key && !on_duplicate) throw new InvalidError(hint);
 }
 
 /** Adds one job to a queue. For a duplicate, it returns the earlier job. */

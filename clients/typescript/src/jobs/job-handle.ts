@@ -8,7 +8,7 @@ import { type Wait, waitMillis } from "../transport/duration.js";
 import {
   InFlightError,
   InvalidError,
-  isTemporary,
+  mustResend,
   JobFailedError,
   jobLabel,
   named,
@@ -93,7 +93,7 @@ export class JobHandle {
         return await this.#readResult<T>({ wait_ms }, { signal, timeoutMs, retry: false });
       } catch (error) {
         if (error instanceof InFlightError && bootTime() < until) continue;
-        if (closed.aborted || !isTemporary(error)) throw error;
+        if (closed.aborted || !mustResend(error)) throw error;
         await sleep(Math.min(RETRY_MS, leftMs), signal);
       }
     }

@@ -13,12 +13,12 @@ import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
 import { tenureCommand } from "../transport/commands.js";
-import { outsideScope, outsideWork, withContext } from "../transport/context.js";
+import { outsideLocks, outsideScope, outsideWork, withContext } from "../transport/context.js";
 import { type Duration, millis, millisOr } from "../transport/duration.js";
 import {
   FencedError,
   InvalidError,
-  isTemporary,
+  mustResend,
   log,
   named,
   RefusedError,
@@ -127,7 +127,7 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
     const unlink = link(worker.stopping, options.signal, calls.closed, sigterm);
     try {
       // The loop must not inherit the context of any work that has started this worker.
-      await outsideWork(() => outsideScope(() => loop.run()));
+      await outsideWork(() => outsideScope(() => outsideLocks(() => loop.run())));
       return worker.count;
     } finally {
       unlink();
@@ -505,7 +505,7 @@ class Worker implements JobRunner {
       try {
         return await this.#calls.repeat<T>(path, body, { signal });
       } catch (error) {
-        const mayRetry = isTemporary(error) || error === signal.reason;
+        const mayRetry = mustResend(error) || error === signal.reason;
         if (!mayRetry || this.#calls.closed.aborted) throw error;
       }
       await sleep(REPORT_PAUSE_MS, signal).catch(() => {});

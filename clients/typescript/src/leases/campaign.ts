@@ -6,7 +6,8 @@
 //
 // A resource can refuse the token before the client knows of the loss. So the error of the work
 // does not decide whether the call ends: the response to the release does. Without a response, an
-// outage has probably caused the error, and must not leave the service without a leader.
+// outage has probably caused the error, and must not leave the service without a leader. The same
+// holds if the error itself is that of an outage. The next round then waits, longer each time.
 //
 // Node.js cannot stop work that ignores a loss, so the process exits instead. That needs a turn of
 // the event loop, as does the signal that reports the loss.
@@ -15,26 +16,28 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import type { KnownOptions } from "../transport/arguments.js";
 import { type Calls, currentTest } from "../transport/calls.js";
+import { awakeTime } from "../transport/clock.js";
 import { currentOwner, currentWork, outsideScope } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import {
   FencedError,
   HeldError,
   InvalidError,
+  isOutage,
+  isUnanswered,
   log,
   LostError,
   TenureError,
-  UnavailableError,
-  UnknownError,
   warn,
 } from "../transport/errors.js";
 import { alive, link, sleep } from "../transport/signals.js";
-import { findCause, withCauses } from "../transport/thrown.js";
+import { describeError, findCause, withCauses } from "../transport/thrown.js";
+import { runFenced } from "./fence.js";
 import { lock, type LockGuard, type LockOptions } from "./lock.js";
-import { SESSION_OPTIONS, type SessionOptions, type WaitObserver } from "./session.js";
+import { SESSION_OPTIONS, type SessionOptions, ttlMillis, type WaitObserver } from "./session.js";
 
 /** The options of `runAsLeader`. */
-export interface CampaignOptions extends SessionOptions, Pick<LockOptions, "value" | "priority"> {
+export interface CampaignOptions extends SessionOptions, Pick<LockOptions, "value" | "priority" | "lockDelay"> {
   /** Stops the call. A leader keeps its lock until its work has ended, and then steps down. */
   signal?: AbortSignal | undefined;
   /**
@@ -49,6 +52,7 @@ export const CAMPAIGN_OPTIONS: KnownOptions<CampaignOptions> = {
   ...SESSION_OPTIONS,
   value: "other",
   priority: "other",
+  lockDelay: "other",
   signal: "object",
   onStuck: "function",
 };
@@ -63,6 +67,8 @@ type Outcome<T> = { result: T | undefined } | { error: unknown };
 export const stuckLimit = { ticks: 30, tickMs: 1000 };
 
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [50, 1000];
+/** The first pause after a term that an outage has ended. */
+const TERM_PAUSE_MIN_MS = 250;
 /** These refusals show a mistake in the program, unless a server has accepted the same campaign. */
 const MISTAKES = ["INVALID_CALL", "INVALID", "TOO_LARGE", "NOT_FOUND", "UNAUTHENTICATED", "DENIED"];
 const OUTAGE = "OUTAGE";
@@ -113,6 +119,8 @@ class Campaign implements WaitObserver {
   #wasAccepted = false;
   /** The kind of the latest problem that was logged, until the campaign works again. */
   #problem: string | undefined;
+  /** The pause before the next round. It is 0 unless an outage has ended the latest term. */
+  #termPauseMs = 0;
 
   constructor(
     calls: Calls,
@@ -135,9 +143,10 @@ class Campaign implements WaitObserver {
       if (!held) return undefined;
 
       const outcome = await this.#lead(held, work);
-      if (!outcome) continue;
-      if ("error" in outcome) throw outcome.error;
-      return outcome.result;
+      if (outcome && "error" in outcome) throw outcome.error;
+      if (outcome) return outcome.result;
+
+      if (this.#termPauseMs > 0) await sleep(this.#termPauseMs, this.#stop).catch(() => {});
     }
   }
 
@@ -195,15 +204,21 @@ class Campaign implements WaitObserver {
     }
 
     const { signal } = held;
+    const began = awakeTime();
     const outcome = await this.#runWork(held, work);
     if (!outcome) return this.#endStuckTest();
 
     const wasStopped = this.#stop.aborted;
     const hasOwnError = "error" in outcome && !this.#isCancellation(outcome.error, signal);
 
+    const outage = hasOwnError ? withCauses(outcome.error).find(isOutage) : undefined;
+    this.#termPauseMs = outage ? termPauseMs(this.#termPauseMs, awakeTime() - began, ttlMillis(this.#options)) : 0;
+    if (outage) warn(`${this.#outageMessage} ${describeError(outage)}`);
+
     const release = await held.stepDown();
+    if (outage) return undefined;
     if (release === "unconfirmed" && hasOwnError && !this.#stop.aborted) {
-      log(`the work of the leader of \`${this.#name}\` has failed in an outage, so only its term ends:`, outcome.error);
+      log(this.#outageMessage, outcome.error);
       return undefined;
     }
     if (release !== "lost") return wasStopped && !hasOwnError ? undefined : outcome;
@@ -226,7 +241,9 @@ class Campaign implements WaitObserver {
     const term = { election: this.#election, isRunning: true };
     const terms = [...(enclosingTerms.getStore() ?? []), term];
     try {
-      const result = await alive(() => Promise.race([enclosingTerms.run(terms, work, held), givenUp]));
+      const result = await alive(() =>
+        Promise.race([runFenced(held, () => enclosingTerms.run(terms, work, held)), givenUp]),
+      );
       return result === GIVEN_UP ? undefined : { result: result as T };
     } catch (error) {
       return { error };
@@ -258,6 +275,10 @@ class Campaign implements WaitObserver {
     return isTestRunning ? { error } : { result: undefined };
   }
 
+  get #outageMessage(): string {
+    return `the work of the leader of \`${this.#name}\` has failed in an outage, so only its term ends:`;
+  }
+
   get #stuckMessage(): string {
     const problem = `the work of the leader of \`${this.#name}\` is still running 30 s after the loss of its lock`;
     return `${problem}: it must return when \`term.signal\` is aborted`;
@@ -268,7 +289,7 @@ class Campaign implements WaitObserver {
     if (!signal.aborted) return false;
 
     const isAbort = (cause: Error) => cause === signal.reason || cause.name === "AbortError";
-    const isClosed = (cause: Error) => this.#clientClosed.aborted && isOutage(cause);
+    const isClosed = (cause: Error) => this.#clientClosed.aborted && isUnanswered(cause);
     return error === signal.reason || withCauses(error).some((cause) => isAbort(cause) || isClosed(cause));
   }
 
@@ -292,8 +313,10 @@ async function isStuck(returned: AbortSignal): Promise<boolean> {
   return !returned.aborted;
 }
 
-function isOutage(error: unknown): boolean {
-  return error instanceof UnavailableError || error instanceof UnknownError;
+/** @internal Keeps a leader whose calls fail from taking the lock again and again. */
+export function termPauseMs(previousMs: number, termMs: number, ttlMs: number): number {
+  if (termMs >= ttlMs) return TERM_PAUSE_MIN_MS;
+  return Math.min(Math.max(2 * previousMs, TERM_PAUSE_MIN_MS), ttlMs);
 }
 
 function isLoss(error: unknown): boolean {

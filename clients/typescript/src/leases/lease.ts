@@ -17,7 +17,7 @@
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
 import { currentOwner, type LeaseOwner } from "../transport/context.js";
-import { isTemporary, LostError, RefusedError, refused } from "../transport/errors.js";
+import { mustResend, LostError, RefusedError, refused } from "../transport/errors.js";
 import { sleep } from "../transport/signals.js";
 import { clearTimeout, setTimeout } from "../transport/timers.js";
 import { BackupRenewal } from "./renewal-thread.js";
@@ -222,7 +222,7 @@ export class Lease {
         if (this.lostReason() === undefined) return;
       } catch (error) {
         if (signal.aborted) return;
-        if (!isTemporary(error)) return this.end((error as Error).message);
+        if (!mustResend(error)) return this.end((error as Error).message);
         await sleep(RETRY_PAUSE_MAX_MS, signal).catch(() => {});
       }
     }

@@ -16,7 +16,7 @@ import { checkOptions, type KnownOptions, refuseOptions } from "../transport/arg
 import type { Body, Calls, SendOptions } from "../transport/calls.js";
 import { currentOwner, currentWork, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
-import { type Wait, waitMillis } from "../transport/duration.js";
+import { type Duration, millisOr, type Wait, waitMillis } from "../transport/duration.js";
 import {
   FencedError,
   InvalidError,
@@ -29,6 +29,7 @@ import {
 import { alive, idle, link } from "../transport/signals.js";
 import { Span } from "../transport/tracing.js";
 import { RETRY_MAX_MS } from "../transport/tries.js";
+import { runFenced } from "./fence.js";
 import { ABANDONED, refuseIfAbandoned } from "./lease.js";
 import {
   ENDED_HERE,
@@ -55,6 +56,11 @@ export interface LockOptions extends SessionOptions {
   value?: string | undefined;
   /** Callers with a higher priority get the lock first. Default: 0. */
   priority?: number | undefined;
+  /**
+   * How long other callers cannot take the lock after its loss: at most a minute. It suits
+   * resources that cannot check tokens. A release in time causes no delay. Default: 0.
+   */
+  lockDelay?: Duration | undefined;
   /** Cancels the wait. Once the lock is held, this only aborts the lock's own `signal`. */
   signal?: AbortSignal | undefined;
   /** The session that holds the lock. By default, each lock has its own. */
@@ -71,6 +77,7 @@ export const LOCK_OPTIONS: KnownOptions<LockOptions> = {
   wait: "other",
   value: "other",
   priority: "other",
+  lockDelay: "other",
   signal: "object",
   session: "object",
   shared: "boolean",
@@ -107,7 +114,8 @@ export class LockGuard implements AsyncDisposable {
   readonly slots: readonly number[];
   /** @internal Called once if the lock is lost. */
   onLoss: (() => void) | undefined;
-  readonly #calls: Calls;
+  /** @internal */
+  readonly calls: Calls;
   readonly #release: Body;
   readonly #isOwnSession: boolean;
   readonly #stop: AbortSignal | undefined;
@@ -125,6 +133,7 @@ export class LockGuard implements AsyncDisposable {
   #hasNotedLoss = false;
   #wasReleasedInTime = false;
   #wasReleaseConfirmed = false;
+  #isReleaseOver = false;
   readonly #work = currentWork();
   readonly #owner = currentOwner();
   readonly #abandon = () => {
@@ -145,7 +154,7 @@ export class LockGuard implements AsyncDisposable {
     this.name = acquire.name;
     this.token = Number(grant.token);
     this.slots = grant.slots ?? [];
-    this.#calls = calls;
+    this.calls = calls;
     this.#release = releaseOf(acquire, grant);
     this.#isOwnSession = given === undefined;
     this.#stop = signal;
@@ -185,6 +194,28 @@ export class LockGuard implements AsyncDisposable {
   /** @internal Unlike `isLost`, this ignores a release, and is not a check by the handler. */
   get wasLost(): boolean {
     return !this.#wasReleasedInTime && this.#lostReason() !== undefined;
+  }
+
+  /** @internal See `Fence`. */
+  get condition(): Body {
+    return { name: this.name, token: this.token, session: this.session.id };
+  }
+
+  /** @internal See `Fence`. */
+  get isReleased(): boolean {
+    return this.#isReleaseOver && this.#wasReleasedInTime;
+  }
+
+  /** @internal See `Fence`. It counts as a check by the handler only if that learns of a loss. */
+  checkLoss(): string | undefined {
+    if (!this.wasLost) return undefined;
+    this.#owner?.noteCheck();
+    return this.#lostReason();
+  }
+
+  /** @internal See `Fence`. */
+  async awaitRelease(): Promise<void> {
+    if (this.#wasReleasedInTime) await this.#releasing;
   }
 
   /** Whether a caller with a higher priority waits: release the lock when you can. */
@@ -238,8 +269,8 @@ export class LockGuard implements AsyncDisposable {
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     if (lost !== undefined) this.#noteLoss(lost);
     this.session.holders.delete(this.#holder);
-    this.#end(lost ?? "it was released");
     this.#wasReleasedInTime = lost === undefined;
+    this.#end(lost ?? "it was released");
     this.#owner?.noteRelease(this);
     this.#work?.noteRelease(this);
 
@@ -249,10 +280,14 @@ export class LockGuard implements AsyncDisposable {
 
     // An outage does not make a release fail, so there is no need to wait it out.
     const options = { endsSession, isStopped: this.#stop?.aborted === true, patience };
-    const send = () => release(this.#calls, this.#release, this.session, options);
+    const send = () => release(this.calls, this.#release, this.session, options);
     this.#releasing = outsideWork(send).then(({ isConfirmed, refusal }) => {
       this.#wasReleaseConfirmed = isConfirmed;
-      if (refusal instanceof FencedError || refusal instanceof SessionExpiredError) this.#noteLoss(refusal.message);
+      this.#isReleaseOver = true;
+      if (refusal instanceof FencedError || refusal instanceof SessionExpiredError) {
+        [this.#wasReleasedInTime, this.#ended] = [false, lost ?? refusal.message];
+        this.#noteLoss(refusal.message);
+      }
       return lost ?? refusal?.message;
     });
     return this.#releasing;
@@ -318,7 +353,9 @@ async function acquireLock(
   const mode = modeOf(options);
   // Each acquire has its own owner id, so two tasks under one session exclude each other.
   const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
-  const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value, campaign };
+  const lock_delay_ms = millisOr(options.lockDelay, "lockDelay");
+  const { take, of } = permits ?? {};
+  const fields = { name, owner_id, mode, permits: take, of, priority, lock_delay_ms, value, campaign };
   const wait = waitMs === Infinity ? { forever: true } : { wait_ms: waitMs };
 
   if (!session) {
@@ -359,7 +396,7 @@ async function acquireLock(
 export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T | Promise<T>): Promise<T> {
   let result: T;
   try {
-    result = await alive(() => work(held));
+    result = await alive(() => runFenced(held, () => work(held)));
   } catch (error) {
     await held.release().catch(() => {});
     throw error;

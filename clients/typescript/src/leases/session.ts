@@ -171,7 +171,7 @@ export class Session implements AsyncDisposable {
 
     // The wait for the lock may be longer than the TTL, so renew the session in the meantime.
     const label = `session ${id}`;
-    const pending = new PendingLease(label, Math.max(ttl_ms, TTL_MIN_MS), notAfterNow());
+    const pending = new PendingLease(label, ttlMillis(options), notAfterNow());
     if (waits) void pending.keep((tryMs) => renewPending(calls, id, pending, tryMs, observer));
 
     const body = Object.assign({ session_id: id, ttl_ms, session_name: name, session_metadata: metadata }, acquire);
@@ -320,6 +320,11 @@ export function noteBindings(body: unknown): void {
     if (session) session.hasBindings = true;
     else if (!NOT_BINDING.includes(field)) noteBindings(value);
   }
+}
+
+/** @internal The TTL that servers grant for these options. */
+export function ttlMillis({ ttl }: SessionOptions): number {
+  return Math.max(millisOr(ttl, "ttl", TTL_MS), TTL_MIN_MS);
 }
 
 /** The fields of a new session. */

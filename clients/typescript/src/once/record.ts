@@ -14,7 +14,7 @@ import { bootTime, notAfterNow } from "../transport/clock.js";
 import { currentOwner, withParentJob } from "../transport/context.js";
 import {
   FencedError,
-  isTemporary,
+  mustResend,
   NeedsReconcileError,
   refused,
   RefusedError,
@@ -313,7 +313,7 @@ export class Attempt {
       this.#leave();
       return reported;
     } catch (error) {
-      if (!isTemporary(error)) {
+      if (!mustResend(error)) {
         this.#leave();
         const isRecordGone = error instanceof FencedError && error.facts.state === "absent";
         if (!isRecordGone || this.isStep || how.final) throw error;

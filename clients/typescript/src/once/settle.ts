@@ -11,7 +11,7 @@ import { checkOptions, type KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import {
   InvalidError,
-  isTemporary,
+  mustResend,
   type NeedsReconcileError,
   refused,
   RefusedError,
@@ -145,7 +145,7 @@ export async function settleRestored(
       return "done";
     } catch (error) {
       // The backlog delivers the result.
-      if (isTemporary(error)) throw error;
+      if (mustResend(error)) throw error;
       warn(`${recordLabel(name)} could not be settled: ${describeError(error)}`);
     }
   }

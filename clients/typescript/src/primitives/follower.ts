@@ -1,27 +1,19 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 // The one loop that follows a setting, the instances of a service, or a leader.
 //
-// A *sync* gets a cursor, and then reads the value, so that no change falls between the two. A
-// *wait* is a short long poll from that cursor, followed by another read if it reports events. A
-// wait has only one try, and any failure leads to a new sync. That one rule covers a silent member,
-// a restore and a new password.
+// A *sync* reads the whole value, and finds the position from which no later change is missed. A
+// *wait* is a short long poll from that position. A wait has only one try, and any failure leads to
+// a new sync. That one rule covers a silent member, a restore and a new password.
 //
 // Only a failed sync makes the follower stale, so an election or one member's restart logs nothing.
 // The loop never gives up, and never waits for the program's callback.
 
 import { type KnownOptions, optionsOf } from "../transport/arguments.js";
-import { type Body, CALL_OPTIONS, type CallOptions, type Calls, isDisruption } from "../transport/calls.js";
+import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
+import { bootTime } from "../transport/clock.js";
 import { outsideContext } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
-import {
-  InvalidError,
-  isTemporary,
-  log,
-  RefusedError,
-  TenureError,
-  UnavailableError,
-  warn,
-} from "../transport/errors.js";
+import { InvalidError, isOutage, log, RefusedError, TenureError, warn } from "../transport/errors.js";
 import { alive, idle, onAbort } from "../transport/signals.js";
 import { describeError, isError, messageOf } from "../transport/thrown.js";
 
@@ -43,31 +35,28 @@ export type Read = <R>(path: string, body: Body) => Promise<R>;
 
 /** @internal What a follower follows. It holds the value, and decides what counts as a change. */
 export interface Source<T> {
-  /** The kind and the name of the object, as in `watch:poll`. */
-  readonly kind: "config" | "service-index" | "lock";
-  readonly name: string;
   /** Names the object in messages. */
   readonly label: string;
   readonly value: T;
   /** Why the value is not what the latest read has returned. */
   readonly problem?: Error | undefined;
-  /** Reads the value, and returns whether it has changed. */
-  refresh(read: Read, signal: AbortSignal): Promise<boolean>;
-  /** Called if the first sync fails. Returns which value it uses instead, if it has one. */
+  /** Reads the whole value, at the start and after each failure. Returns whether it has changed. */
+  sync(read: Read): Promise<boolean>;
+  /** Waits for a change, but at most for `WAIT_MS`. Returns whether the value has changed. */
+  wait(read: Read, signal: AbortSignal): Promise<boolean>;
+  /**
+   * Called if the first sync fails. Returns which value it uses instead, if it has one. Such a
+   * source tries for the client's whole timeout first.
+   */
   fallBack?(error: unknown): string | undefined;
-  /** Called after a later wait or sync has failed, unless the call was refused. */
-  noteOutage?(): void;
 }
 
-interface Poll {
-  events: unknown[];
-  resume: string;
-}
-
-const WAIT_MS = 2000;
+/** @internal */
+export const WAIT_MS = 2000;
 /** After this time, a member counts as silent. A change must arrive within 5 s even then. */
 const TRY_MS = 3500;
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 2000];
+const START_PAUSE_MAX_MS = 500;
 
 /**
  * A value that follows its changes in the background, and stays during an outage. Only `changed`
@@ -141,8 +130,7 @@ export class Follower<T> implements Disposable {
   /** @internal Gets the starting value, and passes it to the callback. */
   async start(): Promise<this> {
     const start = async () => {
-      const cursor = await this.#syncOrFallBack();
-      void this.#follow(cursor);
+      void this.#follow(await this.#syncOrFallBack());
       await this.#runCallback();
     };
 
@@ -150,9 +138,12 @@ export class Follower<T> implements Disposable {
     return this;
   }
 
-  async #syncOrFallBack(): Promise<string | undefined> {
+  /** Returns whether the sync has succeeded. */
+  async #syncOrFallBack(): Promise<boolean> {
     try {
-      return (await this.#sync()).cursor;
+      const read = this.#source.fallBack ? this.#readUntil(bootTime() + this.#calls.timeoutMs) : this.#read();
+      await this.#source.sync(read);
+      return true;
     } catch (error) {
       const fallback = this.#closed.signal.aborted ? undefined : this.#source.fallBack?.(error);
       if (fallback === undefined) {
@@ -162,19 +153,22 @@ export class Follower<T> implements Disposable {
 
       this.#failure = asError(error);
       log(`cannot follow ${this.#source.label}, so the program starts with ${fallback}: ${describeError(error)}`);
-      return undefined;
+      return false;
     }
   }
 
-  async #follow(cursor: string | undefined): Promise<void> {
+  async #follow(isSynced: boolean): Promise<void> {
+    const { signal } = this.#closed;
+    const readOnce: Read = (path, body) => this.#calls.once("followers", path, body, TRY_MS, signal);
+
     let pauseMs = 0;
-    while (!this.#closed.signal.aborted) {
+    while (!signal.aborted) {
       try {
-        cursor = await this.#wait(cursor ?? (await this.#syncUntilSuccess()));
-        pauseMs = 0;
-      } catch (error) {
-        if (isDisruption(error)) this.#source.noteOutage?.();
-        cursor = undefined;
+        if (!isSynced) await this.#syncUntilSuccess();
+        if (await this.#source.wait(readOnce, signal)) this.#announce();
+        [isSynced, pauseMs] = [true, 0];
+      } catch {
+        isSynced = false;
 
         // If only waits fail, as behind a proxy that refuses long polls, this becomes polling.
         await this.#pause(pauseMs);
@@ -183,25 +177,14 @@ export class Follower<T> implements Disposable {
     }
   }
 
-  /** Returns the next cursor. */
-  async #wait(cursor: string): Promise<string> {
-    const { signal } = this.#closed;
-    const read: Read = (path, body) => this.#calls.once("followers", path, body, TRY_MS, signal);
-
-    const { events, resume } = await this.#poll(read, { resume: cursor, wait_ms: WAIT_MS });
-    const hasChanged = events.length > 0 && (await this.#source.refresh(read, signal));
-    if (hasChanged) this.#announce();
-    return resume;
-  }
-
-  /** Returns a cursor. Throws only if the follower is closed. */
-  async #syncUntilSuccess(): Promise<string> {
+  /** Throws only if the follower is closed. */
+  async #syncUntilSuccess(): Promise<void> {
     for (let pauseMs = PAUSE_MIN_MS; ; pauseMs = longerPause(pauseMs)) {
       try {
-        const { cursor, hasChanged } = await this.#sync();
+        const hasChanged = await this.#source.sync(this.#read());
         this.#noteRecovery();
         if (hasChanged) this.#announce();
-        return cursor;
+        return;
       } catch (error) {
         this.#closed.signal.throwIfAborted();
         this.#noteFailedSync(asError(error));
@@ -210,17 +193,31 @@ export class Follower<T> implements Disposable {
     }
   }
 
-  async #sync(): Promise<{ cursor: string; hasChanged: boolean }> {
+  /** Returns a read that tries all servers. */
+  #read(timeoutMs?: number): Read {
     const { signal } = this.#closed;
-    const read: Read = (path, body) => this.#calls.readInBackground(path, body, TRY_MS, signal);
-
-    const { resume } = await this.#poll(read);
-    return { cursor: resume, hasChanged: await this.#source.refresh(read, signal) };
+    return (path, body) => this.#calls.readInBackground(path, body, TRY_MS, { signal, timeoutMs });
   }
 
-  #poll(read: Read, position?: Body): Promise<Poll> {
-    const { kind, name } = this.#source;
-    return read("/v1/watch:poll", { kind, name, brief: true, ...position });
+  /** Returns a read that is repeated in an outage. By itself, a call ends at a rate limit. */
+  #readUntil(deadline: number): Read {
+    return async (path, body) => {
+      let read = this.#read();
+      for (let backoffMs = PAUSE_MIN_MS; ; backoffMs = Math.min(2 * backoffMs, START_PAUSE_MAX_MS)) {
+        try {
+          return await read(path, body);
+        } catch (error) {
+          // Add jitter, so that programs that start together do not retry together.
+          const askedMs = (error instanceof RefusedError && error.retryAfterMs) || 0;
+          const pauseMs = Math.max(backoffMs, askedMs) * (1 + Math.random() / 2);
+          const remainingMs = deadline - bootTime() - pauseMs;
+          if (!isOutage(error) || remainingMs <= 0) throw error;
+
+          await idle(pauseMs, this.#closed.signal);
+          read = this.#read(remainingMs);
+        }
+      }
+    };
   }
 
   #pause(ms: number): Promise<void> {
@@ -232,7 +229,6 @@ export class Follower<T> implements Disposable {
     if (isNewKind) warn(`cannot follow ${this.#source.label}, so its last value stays: ${describeError(error)}`);
 
     this.#failure = error;
-    if (isDisruption(error)) this.#source.noteOutage?.();
 
     // Logins with an old password may be so slow that they are never refused.
     this.#calls.refreshLogin();
@@ -283,10 +279,36 @@ export class Follower<T> implements Disposable {
 
 brand({ Follower });
 
-/** @internal Whether the cluster does not serve at the moment, as opposed to refusing the call. */
-export function isOutage(error: unknown): boolean {
-  if (error instanceof UnavailableError && error.isTlsRefusal) return false;
-  return isTemporary(error) || (error instanceof RefusedError && error.retryable);
+/** @internal A source that reads its value again whenever `watch:poll` reports an event. */
+export abstract class WatchedSource {
+  #cursor = "";
+
+  /** The kind and the name of the object are as in `watch:poll`. */
+  constructor(
+    readonly kind: "config" | "lock",
+    readonly name: string,
+  ) {}
+
+  /** Reads the value, and returns whether it has changed. */
+  protected abstract refresh(read: Read): Promise<boolean>;
+
+  /** The cursor comes first, so that no change falls between the two calls. */
+  async sync(read: Read): Promise<boolean> {
+    await this.#poll(read);
+    return this.refresh(read);
+  }
+
+  async wait(read: Read): Promise<boolean> {
+    const events = await this.#poll(read, { resume: this.#cursor, wait_ms: WAIT_MS });
+    return events.length > 0 && this.refresh(read);
+  }
+
+  async #poll(read: Read, position?: Body): Promise<unknown[]> {
+    const body = { kind: this.kind, name: this.name, brief: true, ...position };
+    const { events, resume } = await read<{ events: unknown[]; resume: string }>("/v1/watch:poll", body);
+    this.#cursor = resume;
+    return events;
+  }
 }
 
 /** Failures of one kind share a warning. */

@@ -1,9 +1,10 @@
 // Keys and values, and what a change may require.
 
+import { sendFenced, WRITE_OPTIONS, type WriteOptions } from "../leases/fence.js";
 import type { LockGuard } from "../leases/lock.js";
 import type { Session } from "../leases/session.js";
 import type { KnownOptions } from "../transport/arguments.js";
-import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
+import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { CompactedError } from "../transport/errors.js";
 import { missingCondition } from "./conditions.js";
 
@@ -28,7 +29,10 @@ export interface Entry {
  * that is given as `undefined` is refused, so that a missing value cannot drop it.
  */
 export interface Requirements {
-  /** Applies the change only if the server confirms that these locks are still held. */
+  /**
+   * Applies the change only if the server confirms that these locks are still held. A lock whose
+   * work makes the call counts without this option.
+   */
   requireLock?: LockGuard | readonly LockGuard[];
   /** Applies the change only if the key is at this revision or, with `null`, does not exist. */
   ifRevision?: number | null;
@@ -41,13 +45,13 @@ export interface PutOptions extends Requirements {
 }
 
 /** @internal */
-export const DELETE_OPTIONS: KnownOptions<Requirements & CallOptions> = {
-  ...CALL_OPTIONS,
+export const DELETE_OPTIONS: KnownOptions<Requirements & WriteOptions> = {
+  ...WRITE_OPTIONS,
   requireLock: "other",
   ifRevision: "other",
 };
 /** @internal */
-export const PUT_OPTIONS: KnownOptions<PutOptions & CallOptions> = { ...DELETE_OPTIONS, session: "object" };
+export const PUT_OPTIONS: KnownOptions<PutOptions & WriteOptions> = { ...DELETE_OPTIONS, session: "object" };
 
 /** A key in the JSON of the API. */
 export interface WireRecord {
@@ -98,7 +102,7 @@ export async function list(
 }
 
 /** Converts requirements to request fields. Throws a `LostError` if a lock is known to be lost. */
-export function requirements(options: Requirements): Body {
+function requirements(options: Requirements): { require_locks: Body[]; expect?: Body } {
   const { requireLock, ifRevision } = options;
   if ("ifRevision" in options && (ifRevision === undefined || Number.isNaN(ifRevision))) {
     throw missingCondition("ifRevision", ifRevision, "write `ifRevision: null`, as in `entry?.revision ?? null`");
@@ -120,4 +124,18 @@ export function requirements(options: Requirements): Body {
 export function lockHeld(held: LockGuard): Body {
   held.check();
   return { name: held.name, token: held.token, session: held.session.id };
+}
+
+/** Sends a put or a delete, which also requires the locks of the enclosing blocks. */
+export function writeKey<T>(
+  calls: Calls,
+  path: string,
+  fields: Body,
+  options: Requirements & WriteOptions,
+): Promise<T> {
+  const body = Object.assign(fields, requirements(options));
+  return sendFenced(calls, [options.requireLock].flat(), options, (fences) => {
+    const fenced = fences.length === 0 ? body : { ...body, require_locks: [...body.require_locks, ...fences] };
+    return calls.change<T>(path, fenced, options);
+  });
 }

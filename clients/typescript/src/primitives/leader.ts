@@ -1,7 +1,7 @@
 // The leader of an election as other processes see it: the holder of the lock with that name.
 
 import type { Calls } from "../transport/calls.js";
-import { Follower, type FollowOptions, type Read, type Source } from "./follower.js";
+import { Follower, type FollowOptions, type Read, type Source, WatchedSource } from "./follower.js";
 
 /** The leader of an election. */
 export interface Leader {
@@ -30,16 +30,16 @@ export function followLeader(
   return new Follower(calls, new LeaderSource(name), options).start();
 }
 
-class LeaderSource implements Source<Leader | undefined> {
-  readonly kind = "lock";
+class LeaderSource extends WatchedSource implements Source<Leader | undefined> {
   readonly label: string;
   value: Leader | undefined;
 
-  constructor(readonly name: string) {
+  constructor(name: string) {
+    super("lock", name);
     this.label = `the leader of \`${name}\``;
   }
 
-  async refresh(read: Read): Promise<boolean> {
+  protected async refresh(read: Read): Promise<boolean> {
     const leader = await readLeader(read, this.name);
 
     const hasChanged = leader?.token !== this.value?.token || leader?.value !== this.value?.value;

@@ -9,18 +9,28 @@
 //
 // If another process has replaced the registration, this one stands by: it keeps sending heartbeats
 // with its old token. They are refused until the other process has ended, and then find nothing.
+// But if this process registers the instance again, the earlier registration ends for good.
 
 import { randomUUID } from "node:crypto";
 
 import { truncate } from "../once/failures.js";
 import { refuseOptions } from "../transport/arguments.js";
-import { type Body, type CallOptions, type Calls, isDisruption } from "../transport/calls.js";
+import { type Body, type CallOptions, type Calls, needsFailover } from "../transport/calls.js";
 import { tenureCommand } from "../transport/commands.js";
 import { NoResponseError } from "../transport/connections.js";
-import { FencedError, HeldError, InvalidError, log, NotFoundError, RefusedError, warn } from "../transport/errors.js";
+import { shared } from "../transport/copies.js";
+import {
+  FencedError,
+  HeldError,
+  InvalidError,
+  log,
+  mustResend,
+  NotFoundError,
+  RefusedError,
+  warn,
+} from "../transport/errors.js";
 import { alive, idle, link, onAbort } from "../transport/signals.js";
 import { describeError } from "../transport/thrown.js";
-import { isOutage } from "./follower.js";
 
 /** Callers get instances that are `passing` or `warning`, but not `critical` ones. */
 export type Health = "passing" | "warning" | "critical";
@@ -41,6 +51,9 @@ const [TRY_MIN_MS, TRY_MAX_MS] = [500, 2000];
 /** The longest pause while the instance may be without a live registration. */
 const RETRY_PAUSE_MAX_MS = 1000;
 
+/** For each instance that this process keeps registered, the function that ends that for good. */
+const ownInstances = shared("ownInstances", new Map<string, () => void>());
+
 /** An instance that this process keeps registered. It does not keep the process alive. */
 export class Registration implements AsyncDisposable {
   readonly #calls: Calls;
@@ -52,6 +65,8 @@ export class Registration implements AsyncDisposable {
   #mayHaveRegistered = false;
   #isStandingBy = false;
   #isDrained = false;
+  /** Whether this process has registered the instance again. */
+  #isSuperseded = false;
   #failures = 0;
   /** The health that heartbeats report, once the program has set one. */
   #report: { health: string; reason: string } | undefined;
@@ -65,6 +80,7 @@ export class Registration implements AsyncDisposable {
     this.#body = body;
     this.#token = token;
     this.#noteHealth(health);
+    this.#supersedeEarlier();
     void this.#keepAlive();
   }
 
@@ -78,10 +94,14 @@ export class Registration implements AsyncDisposable {
    * Reports the instance's health at once, and with every later heartbeat. So an outage only delays
    * the report, and causes no error. `reason` is cut to 512 bytes. Each new one wakes all followers
    * of the service, so leave out figures that change all the time. While another process has
-   * taken over the instance, reports have no effect.
+   * taken over the instance, reports have no effect. Throws an `InvalidError` if this process has
+   * registered the instance again.
    */
   async setHealth(health: Health, reason = ""): Promise<void> {
     if (!HEALTHS.includes(health)) throw new InvalidError('health: use "passing", "warning" or "critical"');
+    if (this.#isSuperseded) {
+      throw new InvalidError(`this process has registered ${this.#label} again: use the newer registration`);
+    }
     this.#report = { health: health.toUpperCase(), reason: truncate(reason, REASON_BYTES_MAX) };
     if (this.#stop.signal.aborted) return;
 
@@ -89,17 +109,20 @@ export class Registration implements AsyncDisposable {
     this.#wake.abort();
 
     const error = await alive(() => sent);
-    if (error instanceof RefusedError && !isOutage(error) && !this.#isMissing && !isGone(error)) throw error;
+    if (error instanceof RefusedError && !mustResend(error) && !this.#isMissing && !isGone(error)) throw error;
   }
 
   /**
-   * Removes the instance. After an error, callers stop getting it when its TTL ends.
+   * Removes the instance. After an error, callers stop getting it when its TTL ends. This does
+   * nothing if this process has registered the instance again.
    *
    * To shut down cleanly, deregister, wait a few seconds until all callers have noticed, and then
    * finish the open requests.
    */
   async deregister(...rest: []): Promise<void> {
     refuseOptions("deregister", rest);
+    if (this.#isSuperseded) return;
+
     this.#stop.abort();
     try {
       await this.#calls.release("/v1/services:deregister", this.#name);
@@ -119,6 +142,18 @@ export class Registration implements AsyncDisposable {
 
   get #label(): string {
     return `instance \`${this.#body.instance}\` of service \`${this.#body.service}\``;
+  }
+
+  #supersedeEarlier(): void {
+    const { service, instance } = this.#body;
+    const key = JSON.stringify([this.#calls.cluster, this.#calls.namespaceName, service, instance]);
+    ownInstances.get(key)?.();
+
+    ownInstances.set(key, () => {
+      this.#isSuperseded = true;
+      this.#stop.abort();
+    });
+    onAbort(this.#stop.signal, () => ownInstances.delete(key));
   }
 
   async #keepAlive(): Promise<void> {
@@ -173,7 +208,7 @@ export class Registration implements AsyncDisposable {
     } catch (error) {
       // If it has had no effect, a heartbeat comes first: a repeat could displace a live process.
       if (error instanceof NoResponseError) this.#mayHaveRegistered ||= error.sent;
-      else this.#mayHaveRegistered = isDisruption(error);
+      else this.#mayHaveRegistered = needsFailover(error);
 
       if (error instanceof HeldError) return this.#standBy();
       throw error;

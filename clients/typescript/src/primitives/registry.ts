@@ -6,11 +6,10 @@
 import { PROCESS } from "../leases/session.js";
 import { type KnownOptions, optionsOf, refuseSurplus } from "../transport/arguments.js";
 import { CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
-import { awakeTime } from "../transport/clock.js";
 import { type Duration, millisOr } from "../transport/duration.js";
-import { idle } from "../transport/signals.js";
-import { FOLLOW_OPTIONS, Follower, type FollowOptions, type Read, type Source } from "./follower.js";
-import { type Health, Registration } from "./registration.js";
+import { FOLLOW_OPTIONS, Follower, type FollowOptions } from "./follower.js";
+import { type Filter, readInstances, type ServiceInstance, ServiceSource } from "./instances.js";
+import { Registration } from "./registration.js";
 
 /** What callers learn about an instance, and how soon they notice its death. */
 export interface RegisterOptions extends CallOptions {
@@ -35,37 +34,7 @@ const REGISTER_OPTIONS: KnownOptions<RegisterOptions> = {
   ttl: "other",
 };
 
-/** One instance of a service. */
-export interface ServiceInstance {
-  /** Its id within the service. */
-  instance: string;
-  /** A host name or an IP address. */
-  address: string;
-  /** 0 if the address needs none. */
-  port: number;
-  /** `address:port`, with brackets around an IPv6 address. If the port is 0, only the address. */
-  authority: string;
-  /** Labels that `find` can filter by. */
-  tags: string[];
-  /** Further details, such as a version. */
-  meta: Record<string, string>;
-  /** Its share of the traffic, relative to the other instances. */
-  weight: number;
-  /** `passing` or `warning`; `critical` only if a guard keeps it. */
-  health: Health;
-  /** Why it has this health, or empty. */
-  reason: string;
-}
-
-/** Selects the instances that have all of these tags. */
-interface Filter {
-  tags?: readonly string[] | undefined;
-}
-
 const FILTER: KnownOptions<Filter> = { tags: "array" };
-
-/** How long after an outage a follower distrusts an empty list, and how often it reads it again. */
-const [RETURN_MS, RETURN_CHECK_MS] = [5000, 250];
 
 /** Knows the instances of services. */
 export class Registry {
@@ -82,6 +51,9 @@ export class Registry {
    *
    * If a long outage, a restore or an operator removes the instance, it is registered again. If
    * another process replaces it, a process warning says so, and it returns when that process ends.
+   *
+   * Registering an instance again ends this process's earlier registration of it, even one of
+   * another client.
    */
   async register(
     service: string,
@@ -106,8 +78,8 @@ export class Registry {
   }
 
   /**
-   * Follows what `find` returns, and keeps the last list during an outage. Throws if the first read
-   * fails.
+   * Follows what `find` returns, and keeps the last list during an outage. For 5 s after a longer
+   * one, instances that are missing stay in the list too. Throws if the first read fails.
    */
   async follow(
     service: string,
@@ -129,63 +101,4 @@ export function pickInstance(instances: readonly ServiceInstance[], ...surplus: 
     rest -= instance.weight;
   }
   return undefined;
-}
-
-/**
- * If an outage was in the network, all instances have missed their heartbeats, and are about to
- * return. So for a few seconds after an outage, an empty list does not replace the last one.
- */
-class ServiceSource implements Source<readonly ServiceInstance[]> {
-  readonly kind = "service-index";
-  readonly label: string;
-  value: readonly ServiceInstance[] = [];
-  readonly #filter: Filter;
-  /** The list as it was read. The program may have modified `value`. */
-  #json = "[]";
-  #hadOutage = false;
-  #distrustUntil = 0;
-
-  constructor(
-    readonly name: string,
-    { tags }: Filter,
-  ) {
-    this.label = `service \`${name}\``;
-    this.#filter = { tags };
-  }
-
-  noteOutage(): void {
-    this.#hadOutage = true;
-  }
-
-  async refresh(read: Read, signal: AbortSignal): Promise<boolean> {
-    let instances = await readInstances(read, this.name, this.#filter);
-    if (this.#hadOutage) this.#distrustUntil = awakeTime() + RETURN_MS;
-    this.#hadOutage = false;
-
-    while (instances.length === 0 && this.value.length > 0 && awakeTime() < this.#distrustUntil) {
-      await idle(RETURN_CHECK_MS, signal);
-      instances = await readInstances(read, this.name, this.#filter);
-    }
-
-    const json = JSON.stringify(instances);
-    if (json === this.#json) return false;
-    [this.value, this.#json] = [instances, json];
-    return true;
-  }
-}
-
-async function readInstances(read: Read, service: string, { tags }: Filter): Promise<ServiceInstance[]> {
-  type Got = { instances: (Omit<ServiceInstance, "authority" | "health"> & { health: string })[] };
-  const { instances } = await read<Got>("/v1/services:get", { service, tags });
-
-  return instances.map(({ instance, address, port, tags, meta, weight, health, reason }) => {
-    const authority = authorityOf(address, port);
-    return { instance, address, port, authority, tags, meta, weight, health: health.toLowerCase() as Health, reason };
-  });
-}
-
-function authorityOf(address: string, port: number): string {
-  if (port === 0) return address;
-  const isBareIpv6 = address.includes(":") && !address.startsWith("[");
-  return isBareIpv6 ? `[${address}]:${port}` : `${address}:${port}`;
 }

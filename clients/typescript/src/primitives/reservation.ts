@@ -15,7 +15,7 @@ import {
   FencedError,
   InFlightError,
   InvalidError,
-  isTemporary,
+  mustResend,
   RefusedError,
   UnknownError,
 } from "../transport/errors.js";
@@ -162,7 +162,7 @@ export class Reservation {
           await this.#calls.repeat(CONFIRM, { ...this.#hold, request: id.meta });
           this.#state = "confirmed";
         } catch (cause) {
-          if (!isTemporary(cause)) throw cause;
+          if (!mustResend(cause)) throw cause;
           const isLast = this.#calls.closed.aborted || isStopping();
           if (isLast) throw new UnknownError("confirm", (cause as Error).message, { cause });
           await sleep(RETRY_MS);

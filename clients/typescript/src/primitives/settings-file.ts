@@ -3,7 +3,7 @@
 // It is replaced atomically, and has a checksum. All clients of Tenure use the same format.
 
 import { createHash, randomUUID } from "node:crypto";
-import { open, readFile, realpath, rename, stat } from "node:fs/promises";
+import { open, readFile, realpath, rename, rm, stat } from "node:fs/promises";
 
 import { warn } from "../transport/errors.js";
 
@@ -17,25 +17,44 @@ export interface Version {
 /** The second line of the file, after its checksum. */
 const MAGIC = "tenure-config 1";
 
+/** What the file has for a key without a version. */
+export const NO_VERSION: Version = { version: "0", revision: "0", content: "" };
+
 /** Returns `undefined` if the file is missing, and also warns if it is unusable. */
 export async function readLastKnown(path: string, key: string): Promise<Version | undefined> {
-  let text: string;
   try {
-    text = await readFile(path, "utf8");
+    const version = await read(path, key);
+    if (version === undefined) warn(`${path} is ignored: it is damaged, or belongs to other settings`);
+    return version;
   } catch (error) {
     const { code, message } = error as NodeJS.ErrnoException;
     // A missing file is normal before the first start.
     if (code !== "ENOENT") warn(`${path} cannot be read: ${message}`);
     return undefined;
   }
+}
+
+/** Records that the key has no version, unless the file has a value. */
+export async function recordNoVersion(path: string, key: string): Promise<void> {
+  const stored = await read(path, key).catch(() => undefined);
+  if (stored === undefined) await writeLastKnown(path, key, NO_VERSION);
+}
+
+/** Removes the file if it says that the key has no version. */
+export async function forgetNoVersion(path: string, key: string): Promise<void> {
+  const stored = await read(path, key).catch(() => undefined);
+  if (stored === NO_VERSION) await rm(path, { force: true });
+}
+
+/** Returns `undefined` if the file is damaged, or belongs to another key. */
+async function read(path: string, key: string): Promise<Version | undefined> {
+  const text = await readFile(path, "utf8");
 
   const [sum, magic, version, revision, storedKey, ...content] = text.split("\n");
   const isWhole = sum === digest(text.slice(text.indexOf("\n") + 1)) && magic === MAGIC;
-  if (!isWhole || storedKey !== key || version === undefined || revision === undefined) {
-    warn(`${path} is ignored: it is damaged, or belongs to other settings`);
-    return undefined;
-  }
-  return { version, revision, content: content.join("\n") };
+  if (!isWhole || storedKey !== key || version === undefined || revision === undefined) return undefined;
+
+  return version === NO_VERSION.version ? NO_VERSION : { version, revision, content: content.join("\n") };
 }
 
 /** Replaces the file, or the target of a link. It keeps its mode and, if allowed, its owner. */

@@ -1,22 +1,44 @@
 // How a setting is read if the program has no `parse`: the default serves as a rough schema.
 //
-// The checks catch only clear mistakes. Nothing is merged, and an unknown key passes, because an
-// object may be a map, and a new field is published before all programs know it.
+// An object with fields may be a record or a map, and only the program knows which. Nothing is
+// merged. An unknown field passes, because a new field is published before all programs know it.
+
+import { InvalidError } from "../transport/errors.js";
+
+/** What the objects in the default of a setting are. */
+export type SettingsKind = "record" | "map";
 
 type JsonObject = Record<string, unknown>;
 
-const MISSPELLING_EDITS_MAX = 2;
-/** Shorter keys are too similar to each other. */
-const MISSPELLING_LETTERS_MIN = 4;
 const HINT = "the option `parse` replaces this check";
+const KINDS = 'kind: "record" if a version needs all of its fields, or kind: "map" if it may have any keys';
+
+/** Throws unless the options say how to read a version, and in only one way. */
+export function checkKind(options: { default?: unknown; parse?: unknown; kind?: string | undefined }): void {
+  const { default: example, parse, kind } = options;
+  if (kind === undefined) {
+    if (parse !== undefined || !hasFields(example)) return;
+    throw new InvalidError(`default: an object with fields needs \`parse\`, or a kind. Add ${KINDS}`);
+  }
+
+  if (kind !== "record" && kind !== "map") throw new InvalidError(`kind: use ${KINDS}`);
+  if (parse !== undefined) throw new InvalidError("kind: it has no effect with `parse`. Remove one of them");
+  if (example === undefined) throw new InvalidError("kind: it describes `default`, so give that too");
+  if (kind === "map" && !isObject(example)) {
+    throw new InvalidError(`kind: the default of a map must be an object, not ${typeOf(example)}`);
+  }
+}
 
 /** Reads content in the form of `example`, or throws. Without one, it returns JSON or text. */
-export function parseLike(example: unknown, content: string): unknown {
+export function parseLike(example: unknown, kind: SettingsKind | undefined, content: string): unknown {
   if (typeof example === "string") return content;
 
   const value = jsonOrText(content);
   if (value === null && example === undefined) throw new Error(`it is null (${HINT})`);
-  refuseMismatch(value, example, "");
+
+  const isMap = kind === "map" && isObject(value) && isObject(example);
+  const mismatch = isMap ? findMapMismatch(value, example) : findMismatch(value, example, "");
+  if (mismatch) throw new Error(`${mismatch} (${HINT})`);
   return value;
 }
 
@@ -28,56 +50,50 @@ function jsonOrText(content: string): unknown {
   }
 }
 
-function kindOf(value: unknown): string {
+function typeOf(value: unknown): string {
   if (value === null) return "null";
   if (Array.isArray(value)) return "an array";
   return typeof value === "object" ? "an object" : `a ${typeof value}`;
 }
 
 function isObject(value: unknown): value is JsonObject {
-  return kindOf(value) === "an object";
+  return typeOf(value) === "an object";
 }
 
-/** Throws if a value is of another kind, or an unknown key resembles a missing one, at any depth. */
-function refuseMismatch(value: unknown, example: unknown, path: string): void {
-  if (example === undefined || example === null) return;
-  if (kindOf(value) !== kindOf(example)) {
+/** Whether a value is an object with fields, or contains one. */
+function hasFields(value: unknown): boolean {
+  return Array.isArray(value) ? value.some(hasFields) : isObject(value) && Object.keys(value).length > 0;
+}
+
+/** A key that the default lacks may have a value like any of the default's. */
+function findMapMismatch(map: JsonObject, example: JsonObject): string | undefined {
+  for (const [key, value] of Object.entries(map)) {
+    const models = Object.hasOwn(example, key) ? [example[key]] : Object.values(example);
+    const mismatchWith = (model: unknown) => findMismatch(value, model, `${key}.`);
+    if (models.length > 0 && models.every(mismatchWith)) return mismatchWith(models[0]);
+  }
+  return undefined;
+}
+
+/** Describes the first value of another type, or the first missing field, at any depth. */
+function findMismatch(value: unknown, example: unknown, path: string): string | undefined {
+  if (example === undefined || example === null) return undefined;
+  if (typeOf(value) !== typeOf(example)) {
     const subject = path === "" ? "it" : `\`${path.slice(0, -1)}\``;
-    throw new Error(`${subject} is ${kindOf(value)}, but the default is ${kindOf(example)} (${HINT})`);
+    return `${subject} is ${typeOf(value)}, but the default is ${typeOf(example)}`;
   }
 
-  if (Array.isArray(value) && Array.isArray(example) && isObject(example[0])) {
-    for (const [index, element] of value.entries()) refuseMismatch(element, example[0], `${path}${index}.`);
+  if (Array.isArray(value) && Array.isArray(example) && (isObject(example[0]) || hasFields(example[0]))) {
+    return value.map((element, index) => findMismatch(element, example[0], `${path}${index}.`)).find(Boolean);
   }
-  if (!isObject(value) || !isObject(example)) return;
+  if (!isObject(value) || !isObject(example)) return undefined;
 
-  const missing = Object.keys(example).filter((key) => !Object.hasOwn(value, key));
+  for (const [key, field] of Object.entries(example)) {
+    // JSON has no `undefined`, so such a default describes a field that may be absent.
+    if (field !== undefined && !Object.hasOwn(value, key)) return `the field \`${path}${key}\` is missing`;
 
-  for (const key of Object.keys(value)) {
-    if (Object.hasOwn(example, key)) {
-      refuseMismatch(value[key], example[key], `${path}${key}.`);
-      continue;
-    }
-
-    const intended = missing.find((other) => isMisspelling(key.toLowerCase(), other.toLowerCase()));
-    if (intended) throw new Error(`\`${path}${key}\` looks like a misspelt \`${path}${intended}\` (${HINT})`);
+    const mismatch = findMismatch(value[key], field, `${path}${key}.`);
+    if (mismatch) return mismatch;
   }
-}
-
-function isMisspelling(key: string, intended: string): boolean {
-  const letters = [...intended];
-  return letters.length >= MISSPELLING_LETTERS_MIN && isWithinEdits([...key], letters, MISSPELLING_EDITS_MAX);
-}
-
-/** Whether the Levenshtein distance of two words is at most `edits`. */
-function isWithinEdits(a: string[], b: string[], edits: number): boolean {
-  if (Math.abs(a.length - b.length) > edits) return false;
-
-  const at = a.findIndex((letter, index) => letter !== b[index]);
-  if (at < 0) return true;
-  if (edits === 0) return false;
-
-  // The first letter that differs was replaced, added or left out.
-  const restMatches = (fromA: number, fromB: number) => isWithinEdits(a.slice(fromA), b.slice(fromB), edits - 1);
-  return restMatches(at + 1, at + 1) || restMatches(at + 1, at) || restMatches(at, at + 1);
+  return undefined;
 }

@@ -4,8 +4,9 @@
 // the last good value stays, and is stale. The last known file extends that rule over a restart: a
 // program begins with the value in its file, as if it had been running all along.
 //
-// A program without such a value uses its default only if the key has no current version, or the
-// cluster does not serve. Anything else fails its start, as a broken configuration file would.
+// A program without such a value uses its default only if the key has no current version. In an
+// outage, only the file can show that. Anything else fails its start, as a broken configuration
+// file would.
 
 import { types } from "node:util";
 
@@ -14,17 +15,24 @@ import type { KnownOptions } from "../transport/arguments.js";
 import type { Calls } from "../transport/calls.js";
 import { tenureCommand } from "../transport/commands.js";
 import { brand } from "../transport/copies.js";
-import { InvalidError, log, NotFoundError, warn } from "../transport/errors.js";
+import { InvalidError, isOutage, log, NotFoundError, warn } from "../transport/errors.js";
 import { messageOf } from "../transport/thrown.js";
-import { FOLLOW_OPTIONS, Follower, type FollowOptions, isOutage, type Read, type Source } from "./follower.js";
-import { readLastKnown, type Version, writeLastKnown } from "./settings-file.js";
-import { parseLike } from "./settings-parse.js";
+import { FOLLOW_OPTIONS, Follower, type FollowOptions, type Read, type Source, WatchedSource } from "./follower.js";
+import {
+  forgetNoVersion,
+  NO_VERSION,
+  readLastKnown,
+  recordNoVersion,
+  type Version,
+  writeLastKnown,
+} from "./settings-file.js";
+import { checkKind, parseLike, type SettingsKind } from "./settings-parse.js";
 
 /** The options of `settings`, for values of the type `T`. */
 export interface SettingsOptions<T> extends FollowOptions<T> {
-  /** The starting value if `file` has none, and nothing is published or no server responds. */
+  /** The starting value if nothing is published, and `file` has none. */
   default?: T | undefined;
-  /** The file that stores the last good version for the next start. */
+  /** The file that stores the last good version for the next start, or that there was none. */
   file?: string | undefined;
   /**
    * Converts the published text to the value, and throws to refuse it. A result of `undefined` or
@@ -32,10 +40,18 @@ export interface SettingsOptions<T> extends FollowOptions<T> {
    * `parse: (text) => Limits.parse(JSON.parse(text))` validates with a schema of Zod.
    *
    * Without it, the value is the text if `default` is a string, and otherwise JSON. A version is
-   * then refused if it or a field is of another kind than in `default`, or a key seems misspelt.
-   * A bare `null` needs a `default` of `null`. Missing keys are neither refused nor filled in.
+   * then refused if it or a field is of another type than in `default`. A bare `null` needs a
+   * `default` of `null`.
    */
   parse?: ((content: string) => T) | undefined;
+  /**
+   * What the objects in `default` are. It is required if one has fields, unless there is `parse`.
+   *
+   * - `record`: each object of a version needs all fields of the default's. Others are accepted.
+   * - `map`: the outermost object may have any keys, with values like those of the default. Objects
+   *   within are records.
+   */
+  kind?: SettingsKind | undefined;
   /** A stable name, which decides whether this process gets a candidate. Default: the host name. */
   instance?: string | undefined;
   /** The labels of this process, for roll-outs that select by label. */
@@ -48,6 +64,7 @@ export const SETTINGS_OPTIONS: KnownOptions<SettingsOptions<unknown>> = {
   default: "other",
   file: "other",
   parse: "function",
+  kind: "other",
   instance: "other",
   labels: "object",
 };
@@ -85,14 +102,14 @@ brand({ Settings });
 /** @internal */
 export async function followSettings<T>(calls: Calls, key: string, options: SettingsOptions<T>): Promise<Settings<T>> {
   if (types.isAsyncFunction(options.parse)) throw new InvalidError(ASYNC_PARSE);
+  checkKind(options);
 
   const source = new SettingSource(calls, key, options);
   await source.loadFile();
   return new Settings(calls, source, options).start();
 }
 
-class SettingSource<T> implements Source<T> {
-  readonly kind = "config";
+class SettingSource<T> extends WatchedSource implements Source<T> {
   readonly label: string;
   problem: Error | undefined;
   readonly #calls: Calls;
@@ -101,12 +118,11 @@ class SettingSource<T> implements Source<T> {
   #current: { value: T; version?: Version } | undefined;
   /** What `problem` is about, so that it is logged only once. */
   #cause: Version | "deleted" | undefined;
+  /** Whether the file has said at the start that the key had no version. */
+  #hadNoVersion = false;
 
-  constructor(
-    calls: Calls,
-    readonly name: string,
-    options: SettingsOptions<T>,
-  ) {
+  constructor(calls: Calls, name: string, options: SettingsOptions<T>) {
+    super("config", name);
     this.label = `setting \`${name}\``;
     this.#calls = calls;
     this.#options = options;
@@ -123,7 +139,8 @@ class SettingSource<T> implements Source<T> {
   async loadFile(): Promise<void> {
     const { file } = this.#options;
     const version = file === undefined ? undefined : await readLastKnown(file, this.name);
-    if (version === undefined) return;
+    this.#hadNoVersion = version === NO_VERSION;
+    if (version === undefined || this.#hadNoVersion) return;
 
     try {
       this.#current = { value: this.#parse(version), version };
@@ -133,11 +150,15 @@ class SettingSource<T> implements Source<T> {
   }
 
   fallBack(error: unknown): string | undefined {
-    if (isOutage(error)) this.#useDefaultIfUnset();
+    if (isOutage(error) && this.#hadNoVersion) this.#useDefaultIfUnset();
+    if (isOutage(error) && this.#current === undefined) {
+      const hint = `To start in an outage, ${this.label} needs its last known state, which the option \`file\` stores`;
+      (error as Error).message += `. ${hint}`;
+    }
     return this.#current && this.#inUse;
   }
 
-  async refresh(read: Read): Promise<boolean> {
+  protected async refresh(read: Read): Promise<boolean> {
     const { instance = PROCESS.host, labels = {} } = this.#options;
     const body = { key: this.name, instance, labels: Object.entries(labels).map((label) => label.join("=")) };
 
@@ -146,6 +167,7 @@ class SettingSource<T> implements Source<T> {
       ({ version } = await read<{ version: PublishedVersion }>("/v1/configs:get", body));
     } catch (error) {
       if (!(error instanceof NotFoundError)) throw error;
+      if (this.version === 0) await this.#updateFile((file) => recordNoVersion(file, this.name));
       this.#noteMissing(error);
       return false;
     }
@@ -164,12 +186,14 @@ class SettingSource<T> implements Source<T> {
     try {
       value = this.#parse(version);
     } catch (error) {
+      await this.#updateFile((file) => forgetNoVersion(file, this.name));
       this.#noteRefused(version, error);
       return false;
     }
 
     // The file comes first, so that a restarted program never has older settings than before.
-    await this.#store(version);
+    const isStored = await this.#updateFile((file) => writeLastKnown(file, this.name, version));
+    if (!isStored) await this.#updateFile((file) => forgetNoVersion(file, this.name));
     this.#current = { value, version };
     this.#clearProblem();
     return true;
@@ -180,8 +204,8 @@ class SettingSource<T> implements Source<T> {
     // Editors on Windows begin a file with a byte order mark, which `JSON.parse` refuses.
     const content = version.content.replace(/^\uFEFF/, "");
 
-    const { parse, default: example } = this.#options;
-    if (parse === undefined) return parseLike(example, content) as T;
+    const { parse, kind, default: example } = this.#options;
+    if (parse === undefined) return parseLike(example, kind, content) as T;
 
     const value = parse(content);
     if (types.isPromise(value)) {
@@ -193,12 +217,15 @@ class SettingSource<T> implements Source<T> {
     return value;
   }
 
-  async #store(version: Version): Promise<void> {
+  /** Changes the file, if there is one. Warns and returns false if that fails. */
+  async #updateFile(change: (file: string) => Promise<void>): Promise<boolean> {
     const { file } = this.#options;
     try {
-      if (file !== undefined) await writeLastKnown(file, this.name, version);
+      if (file !== undefined) await change(file);
+      return true;
     } catch (error) {
       warn(`${file} cannot be written: ${messageOf(error)}`);
+      return false;
     }
   }
 

@@ -1,12 +1,14 @@
 // Several changes in one step, or none.
 
-import { JOB_OPTIONS, type JobOptions, mergeableJob } from "../jobs/enqueue.js";
+import { JOB_OPTIONS, type JobOptions, mergeableJob, refuseSilentMerge } from "../jobs/enqueue.js";
 import { Job } from "../jobs/job.js";
+import { sendFenced, type WriteOptions } from "../leases/fence.js";
 import type { LockGuard } from "../leases/lock.js";
+import { noteBindings } from "../leases/session.js";
 import { type IdempotencyKey, withCheckedKeys } from "../once/keys.js";
 import { isPlainObject } from "../once/results.js";
 import { checkOptions, content, type KnownOptions } from "../transport/arguments.js";
-import type { Body } from "../transport/calls.js";
+import type { Body, Calls } from "../transport/calls.js";
 import { traceFields } from "../transport/tracing.js";
 import { refuseMissingConditions } from "./conditions.js";
 import { lockHeld, type WireRecord } from "./key-values.js";
@@ -97,6 +99,10 @@ const TRANSACTION_FIELDS: KnownOptions<Transaction> = { require: "array", if: "a
 /** The server refuses unknown fields in all other changes, which reach it unconverted. */
 const ENQUEUE_FIELDS: KnownOptions<Required<Change>["enqueue"]> = { ...JOB_OPTIONS, queue: "other", payload: "other" };
 
+const RAW_MERGE_HINT =
+  "merge_key: a merge keeps only one payload, so say which. " +
+  'Add on_duplicate: "REPLACE_PAYLOAD" to keep the newer one, or "RETURN_EXISTING" to keep the first';
+
 /** What a transaction has done. */
 export interface TransactionResult {
   /** Whether `then` happened. */
@@ -107,7 +113,18 @@ export interface TransactionResult {
   failed?: { index: number; message: string; facts: Record<string, string>; current?: WireRecord };
 }
 
-export function wire(transaction: Transaction): Body {
+/** Sends a transaction, which also requires the locks of the enclosing blocks. */
+export function transact(calls: Calls, transaction: Transaction, options: WriteOptions): Promise<TransactionResult> {
+  const body = wire(transaction);
+  noteBindings(body);
+
+  return sendFenced(calls, transaction.require ?? [], options, (fences) => {
+    const requires = [...body.requires, ...fences.map((lock_held) => ({ lock_held }))];
+    return calls.change("/v1/txn:run", { ...body, requires }, options);
+  });
+}
+
+function wire(transaction: Transaction): Body & { requires: Condition[] } {
   checkOptions("transaction", transaction, TRANSACTION_FIELDS);
   refuseMissingConditions(transaction);
 
@@ -120,7 +137,9 @@ export function wire(transaction: Transaction): Body {
 function wireChange({ enqueue, ack, ...change }: Change): Body {
   checkOptions("enqueue", enqueue, ENQUEUE_FIELDS);
 
-  const { put, once, txn } = change;
+  const { put, once, txn, job_enqueue } = change;
+  for (const job of [job_enqueue?.jobs].flat()) refuseSilentMerge(job, RAW_MERGE_HINT);
+
   const body: Body = change;
   if (enqueue) body.job_enqueue = { queue: enqueue.queue, jobs: [mergeableJob(enqueue.payload, enqueue)] };
   if (ack) body.job_ack = { receipts: [ack.receipt] };

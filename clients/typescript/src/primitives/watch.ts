@@ -7,7 +7,7 @@
 import type { KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { outsideWork } from "../transport/context.js";
-import { InvalidError, isTemporary, warn } from "../transport/errors.js";
+import { InvalidError, mustResend, warn } from "../transport/errors.js";
 import { link, sleep } from "../transport/signals.js";
 import { describeError } from "../transport/thrown.js";
 import { type Entry, entry, list, type WireRecord } from "./key-values.js";
@@ -72,7 +72,7 @@ export async function watch(calls: Calls, prefix: string, options: WatchOptions)
       try {
         return await outsideWork(() => poll({ resume, wait_ms: POLL_WAIT_MS }, signal));
       } catch (error) {
-        if (signal.aborted || !isTemporary(error)) throw error;
+        if (signal.aborted || !mustResend(error)) throw error;
         if (tries === 1) warn(`the watch of \`${prefix}\` is interrupted, and keeps trying: ${describeError(error)}`);
       }
       await sleep(PAUSE_MS, signal);

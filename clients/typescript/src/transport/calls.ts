@@ -22,7 +22,7 @@ import {
 import { currentScope, currentWork, withParentJob } from "./context.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
-import { InvalidError, isTemporary, type Problem, refused, RefusedError, UnavailableError } from "./errors.js";
+import { InvalidError, mustResend, type Problem, refused, RefusedError } from "./errors.js";
 import { LockWaits, WaitMovedError } from "./lock-waits.js";
 import { Login, type PasswordFile } from "./login.js";
 import { IdAllocator, type RequestId } from "./request-ids.js";
@@ -67,7 +67,7 @@ export const CLIENT_OPTIONS: KnownOptions<ClientOptions> = {
 /** The most time that the first DNS lookup adds to the default timeout. */
 const LOOKUP_MAX_MS = 30_000;
 /** Another member, or a later try, may succeed after these refusals. */
-const OUTAGE_CODES = ["NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE"];
+const FAILOVER_CODES = ["NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE"];
 /** The length of the short calls that a wait consists of. */
 const WAIT_CALL_MS = 20_000;
 /** How long servers let `watch:poll` wait if it has no `wait_ms`. */
@@ -288,6 +288,27 @@ export class Calls {
     return `${this.addresses.toSorted()}/${this.namespace ?? ""}`;
   }
 
+  /** The id of the cluster, once a server has responded. */
+  get cluster(): string | undefined {
+    return this.#cluster;
+  }
+
+  /** Returns the id of the cluster, and asks for it if necessary. */
+  async learnCluster(options: CallOptions): Promise<string | undefined> {
+    try {
+      if (this.#cluster === undefined) await this.read(PROBE_PATH, PROBE_BODY, options);
+    } catch (error) {
+      // A refusal has the id too.
+      if (this.#cluster === undefined) throw error;
+    }
+    return this.#cluster;
+  }
+
+  /** The name of the namespace, even if it is the default. */
+  get namespaceName(): string {
+    return this.namespace || "default";
+  }
+
   get #cluster(): string | undefined {
     return this.#chosen.cluster;
   }
@@ -338,8 +359,8 @@ export class Calls {
    * Like `read`, but for a follower: it neither delays other calls nor keeps the process alive.
    * The first server gets at most `firstTryMs`, however long the client's timeout is.
    */
-  readInBackground<T>(path: string, body: Body, firstTryMs: number, signal: AbortSignal): Promise<T> {
-    const plan = this.#plan(false, path, body, { signal });
+  readInBackground<T>(path: string, body: Body, firstTryMs: number, options: SendOptions): Promise<T> {
+    const plan = this.#plan(false, path, body, options);
     return this.#run(path, body, { ...plan, lane: "followers", isBackground: true, firstTryMs });
   }
 
@@ -386,7 +407,7 @@ export class Calls {
       try {
         await this.#run(path, body, { changes: true, lane: "calls", until, tryMs, retry: false, isBackground: true });
       } catch (error) {
-        const isFinal = error instanceof RefusedError && !error.retryable && !isTemporary(error);
+        const isFinal = error instanceof RefusedError && !error.retryable && !mustResend(error);
         if (!isFinal) throw error;
         if (!mayOvertake) return;
         mayOvertake = false;
@@ -419,7 +440,7 @@ export class Calls {
       try {
         return await this.repeat(path, body);
       } catch (error) {
-        const isFinal = !isTemporary(error);
+        const isFinal = !mustResend(error);
         const isTooLate = (bootTime() > until && !isInLiveJob()) || currentWork()?.limit.isExhausted;
         if (isFinal || this.closed.aborted || !shouldRetry() || isTooLate) throw error;
       }
@@ -433,7 +454,7 @@ export class Calls {
       try {
         return await this.deliver(path, body);
       } catch (error) {
-        if (!isTemporary(error) || this.closed.aborted || isStopping()) throw error;
+        if (!mustResend(error) || this.closed.aborted || isStopping()) throw error;
         if (currentWork()?.limit.isExhausted) throw error;
       }
     }
@@ -450,7 +471,7 @@ export class Calls {
     try {
       return await this.#run<T>(path, body, plan);
     } catch (error) {
-      if (error instanceof RefusedError && !isTemporary(error)) return undefined;
+      if (error instanceof RefusedError && !mustResend(error)) return undefined;
       throw error;
     }
   }
@@ -577,7 +598,7 @@ export class Calls {
         if ("value" in result) return result.value;
 
         const { problem } = result;
-        if (!OUTAGE_CODES.includes(problem.code)) throw tries.refusal(problem);
+        if (!FAILOVER_CODES.includes(problem.code)) throw tries.refusal(problem);
         if (problem.code === "TIMEOUT" && plan.lane === "waits") {
           tries.noteStillWaiting();
           continue;
@@ -739,10 +760,9 @@ export class Calls {
   }
 }
 
-/** Whether a read or a single try has met a timeout, a broken connection, or no quorum. */
-export function isDisruption(error: unknown): boolean {
-  if (error instanceof NoResponseError) return error.isOutage;
-  return error instanceof UnavailableError || (error instanceof RefusedError && OUTAGE_CODES.includes(error.code));
+/** Whether a member has refused a single try that another member may serve, or may still apply. */
+export function needsFailover(error: unknown): boolean {
+  return error instanceof RefusedError && FAILOVER_CODES.includes(error.code);
 }
 
 function laneOf(path: string, { lane }: Plan): Lane {

@@ -91,7 +91,7 @@ export class NoResponseError extends Error {
     /** Whether the server may have received the request. */
     readonly sent: boolean,
     /** False if waiting would not help, as with an untrusted certificate. */
-    readonly isOutage = true,
+    readonly isTransient = true,
   ) {
     super(message);
   }
@@ -100,9 +100,6 @@ export class NoResponseError extends Error {
     return this.message === TIMED_OUT;
   }
 }
-
-/** The server's certificate is not trusted, or the server has refused this client with an alert. */
-export class TlsRefusedError extends NoResponseError {}
 
 export interface Exchange {
   lane: Lane;
@@ -153,11 +150,11 @@ class Call {
     this.resolve(response);
   }
 
-  fail(reason: string, isOutage = true, Failure = NoResponseError): void {
+  fail(reason: string, isTransient = true): void {
     if (this.isOver) return;
     this.#end();
     const { signal } = this.exchange;
-    this.reject(signal?.aborted ? signal.reason : new Failure(reason, this.isSent, isOutage));
+    this.reject(signal?.aborted ? signal.reason : new NoResponseError(reason, this.isSent, isTransient));
     // Close the connection once all of its calls have ended. This also ends a wait on the server.
     if (this.request?.calls.every(({ isOver }) => isOver)) this.request.socket?.destroy();
   }
@@ -410,14 +407,14 @@ export class Server {
     const onError = (error: NodeJS.ErrnoException) => {
       const { message, code = "" } = error;
       const isRefusal = (socket as tls.TLSSocket).authorizationError || /^ERR_SSL_.*_ALERT_/.test(code);
-      if (isRefusal) drop(message, false, TlsRefusedError);
+      if (isRefusal) drop(message, false);
       else drop(message || code || "no connection", !code.startsWith("ERR_SSL_"));
     };
-    const drop = (reason: string, isOutage = true, Failure = NoResponseError) => {
+    const drop = (reason: string, isTransient = true) => {
       if (!pool.sockets.delete(socket)) return;
       socket.destroy();
       pool.idle = pool.idle.filter((other) => other.send !== send);
-      for (const call of request?.calls ?? []) call.fail(reason, isOutage, Failure);
+      for (const call of request?.calls ?? []) call.fail(reason, isTransient);
       this.#dispatch(pool);
     };
 

@@ -3,7 +3,7 @@
 // A handler calls `client.put` like any other code, so the call finds its context through an
 // `AsyncLocalStorage`. This file defines what a call may ask, and higher parts give the answers.
 //
-// A context can outlive its work, as in a timer or a shared limiter. Its three roles end at
+// A context can outlive its work, as in a timer or a shared limiter. Its roles end at
 // different times, so each has a field of its own.
 
 import { AsyncLocalStorage } from "node:async_hooks";
@@ -18,6 +18,8 @@ export interface CallContext {
   readonly work: RunningWork | undefined;
   /** Which handler owns the lease that it gets? Implemented in `jobs/attempt.ts`. */
   readonly owner: LeaseOwner | undefined;
+  /** Which locks must its write require? Implemented in `leases/lock.ts`. */
+  readonly fences?: readonly Fence[] | undefined;
 }
 
 /** A handler, or the work of a step or `once` inside it. */
@@ -85,6 +87,20 @@ export interface HeldLock {
   readonly session: { readonly wasEnded: boolean };
 }
 
+/** A lock whose block has led to the current code. */
+export interface Fence {
+  readonly name: string;
+  readonly calls: Calls;
+  /** The condition that requires the lock. */
+  readonly condition: Body;
+  /** Whether its release is over, and nothing has shown a loss. */
+  readonly isReleased: boolean;
+  /** Returns why it is lost, or was before its release. Reads the clock. */
+  checkLoss(): string | undefined;
+  /** Waits for the outcome of a release that has begun in time. */
+  awaitRelease(): Promise<unknown>;
+}
+
 const NO_CONTEXT: CallContext = { scope: undefined, work: undefined, owner: undefined };
 
 /** The fields of a transaction that can name a parent job, and the call whose body each one has. */
@@ -116,6 +132,11 @@ export function currentOwner(): LeaseOwner | undefined {
   return owner?.isClosed ? undefined : owner;
 }
 
+/** The locks of the enclosing blocks that are held or lost, the outermost first. */
+export function currentFences(): Fence[] {
+  return storage.getStore()?.fences?.filter((fence) => !fence.isReleased) ?? [];
+}
+
 /** Runs a function in the current context, with some of its roles replaced. */
 export function withContext<T>(roles: Partial<CallContext>, run: () => T): T {
   return storage.run({ ...(storage.getStore() ?? NO_CONTEXT), ...roles }, run);
@@ -123,13 +144,18 @@ export function withContext<T>(roles: Partial<CallContext>, run: () => T): T {
 
 /** Runs a part of the client whose calls end at their timeout. */
 export function outsideWork<T>(run: () => T): T {
-  // The first use of the storage slows down every promise, so a plain lock must not cause it.
+  // The first use of the storage slows down every promise, so it is not used without need.
   return storage.getStore()?.work ? withContext({ work: undefined }, run) : run();
 }
 
 /** Runs background work, which must not depend on the handler or the work that has started it. */
 export function outsideContext<T>(run: () => T): T {
   return storage.getStore() ? storage.run(NO_CONTEXT, run) : run();
+}
+
+/** Runs work that does not belong to the blocks of the enclosing locks. */
+export function outsideLocks<T>(run: () => T): T {
+  return storage.getStore()?.fences ? withContext({ fences: undefined }, run) : run();
 }
 
 /** Runs a part of the client that must continue even if the current scope ends. */

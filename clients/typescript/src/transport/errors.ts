@@ -10,6 +10,7 @@ import { brand } from "./copies.js";
 import { type Duration, millis } from "./duration.js";
 
 const DELAY_MAX_MS = 366 * 86_400_000;
+const OUTAGE_CODES = ["NO_QUORUM", "RATE_LIMITED", "STORE_UNAVAILABLE", "TIMEOUT"];
 
 type RetryOptions = ErrorOptions & { delay?: Duration | undefined };
 
@@ -43,8 +44,8 @@ export class InvalidError extends TenureError {
 export class UnavailableError extends TenureError {
   /** @internal */
   readonly call: string;
-  /** @internal Set if a try has failed because one side did not accept the other's certificate. */
-  isTlsRefusal = false;
+  /** @internal Set if waiting would not help, as after a refused certificate. */
+  isLasting = false;
 
   constructor(subject: string, reason: string) {
     super("UNAVAILABLE", `${subject} was not carried out: ${reason}`);
@@ -56,6 +57,8 @@ export class UnavailableError extends TenureError {
 export class UnknownError extends TenureError {
   /** @internal */
   readonly call: string;
+  /** @internal As in `UnavailableError`. */
+  isLasting = false;
 
   constructor(subject: string, reason: string, options?: ErrorOptions) {
     super("UNKNOWN", `no response to ${subject}, its outcome is unknown: ${reason}`, options);
@@ -126,7 +129,7 @@ export async function named<T>(call: string, result: Promise<T>): Promise<T> {
   try {
     return await result;
   } catch (error) {
-    if (error instanceof UnknownError || error instanceof UnavailableError) {
+    if (isUnanswered(error)) {
       error.message = error.message.replace(error.call, call);
     }
     throw error;
@@ -293,10 +296,26 @@ export function refused(problem: Problem): RefusedError {
   return new (KINDS[problem.code] ?? RefusedError)(problem);
 }
 
-/** @internal Whether a report that failed with this error must be sent again. */
-export function isTemporary(error: unknown): boolean {
-  const codes = ["UNKNOWN", "UNAVAILABLE", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE"];
-  return error instanceof TenureError && codes.includes(error.code);
+/**
+ * @internal Whether the error of a call shows that the cluster does not serve at the moment. All
+ * clients agree on that: see `tests/conformance/outages.json`.
+ */
+export function isOutage(error: unknown): boolean {
+  if (error instanceof RefusedError) return OUTAGE_CODES.includes(error.code);
+  return isUnanswered(error) && !error.isLasting;
+}
+
+/** @internal Whether a call has ended without a server's decision, for whatever reason. */
+export function isUnanswered(error: unknown): error is UnavailableError | UnknownError {
+  return error instanceof UnavailableError || error instanceof UnknownError;
+}
+
+/**
+ * @internal Whether a report must be sent again after this error. Besides an outage, that is any
+ * error that is not a server's final decision: dropping the report would lose an outcome.
+ */
+export function mustResend(error: unknown): boolean {
+  return isOutage(error) || isUnanswered(error) || (error instanceof RefusedError && error.code === "QUOTA");
 }
 
 /** @internal */

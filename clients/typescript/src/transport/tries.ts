@@ -7,7 +7,7 @@
 import { randomInt } from "node:crypto";
 
 import { bootTime, notAfterNow } from "./clock.js";
-import { type Lane, NoResponseError, TlsRefusedError } from "./connections.js";
+import { type Lane, NoResponseError } from "./connections.js";
 import type { HeldLock, OutageLimit, RunningWork } from "./context.js";
 import { log, type Problem, refused, type TenureError, UnavailableError, UnknownError } from "./errors.js";
 
@@ -72,7 +72,7 @@ export class Tries {
   #lastingFailures = 0;
   #reason = "no response in time";
   #isWrongCluster = false;
-  #isTlsRefusal = false;
+  #hasLastingFailure = false;
   #storeProblem: Problem | undefined;
   #backoffMs = PAUSE_MIN_MS;
   #retryAfterMs = 0;
@@ -124,10 +124,9 @@ export class Tries {
   }
 
   noteNoResponse(address: string, error: NoResponseError): void {
-    this.#noteFailure(`${address}: ${error.message}`, error.sent, error.isOutage);
+    this.#noteFailure(`${address}: ${error.message}`, error.sent, error.isTransient);
     this.#retryAfterMs = 0;
     this.#isWrongCluster ||= error instanceof WrongClusterError;
-    this.#isTlsRefusal ||= error instanceof TlsRefusedError;
   }
 
   /** The pause before the next try, or `undefined` if the call must give up. */
@@ -156,21 +155,24 @@ export class Tries {
     return new UnknownError(this.#call, this.#isWrongCluster ? this.#reason : problem.detail, { cause: error });
   }
 
-  /** The error of a call that gives up. */
-  failure(reason = this.#reason): TenureError {
+  /** The error of a call that gives up. `lastingReason` replaces what the tries have shown. */
+  failure(lastingReason?: string): TenureError {
     if (this.#storeProblem) return this.refusal(this.#storeProblem);
-    if (this.#mayBeApplied) return new UnknownError(this.#call, reason);
-    return Object.assign(new UnavailableError(this.#call, reason), { isTlsRefusal: this.#isTlsRefusal });
+
+    const error = new (this.#mayBeApplied ? UnknownError : UnavailableError)(this.#call, lastingReason ?? this.#reason);
+    error.isLasting = this.#hasLastingFailure || lastingReason !== undefined;
+    return error;
   }
 
-  #noteFailure(reason: string, isSent: boolean, isOutage: boolean): void {
+  #noteFailure(reason: string, isSent: boolean, isTransient: boolean): void {
     this.#failures += 1;
-    this.#lastingFailures = isOutage ? 0 : this.#lastingFailures + 1;
+    this.#lastingFailures = isTransient ? 0 : this.#lastingFailures + 1;
     this.#limit?.noteFailure?.(this.#failingSince);
 
     if (isSent) this.#firstSent ??= this.#tryStart;
-    // Keep an earlier wrong cluster or refused certificate, which says more than silence.
-    if (!this.#isWrongCluster && !(this.#isTlsRefusal && isOutage)) this.#reason = reason;
+    // Keep an earlier lasting failure, such as a refused certificate, which says more than silence.
+    if (!this.#isWrongCluster && !(this.#hasLastingFailure && isTransient)) this.#reason = reason;
+    this.#hasLastingFailure ||= !isTransient;
   }
 
   #remainingMs(now: number): number {
