@@ -128,6 +128,7 @@ CHANGES: Dict[str, Callable[[tenure.Client, str], object]] = {
     "outbox": lambda client, name: add_to_outbox(name),
     "add": lambda client, name: client.counter(name).add(),
     "set": lambda client, name: client.counter(name).set(1),
+    "update": lambda client, name: client.update(name, lambda text: (text or "") + "x"),
     "next": lambda client, name: client.next(name),
     "restock": lambda client, name: client.pool(name).restock(1),
     "confirm": lambda client, name: client.reserve(name, ttl=LONG).confirm(),

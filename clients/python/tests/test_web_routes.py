@@ -26,7 +26,7 @@ def starlette_route(path: str) -> Callable[[Any], Any]:
 
 ROUTES: Dict[str, Callable[[], Any]] = {
     "flask": lambda: flask.Flask("shop").post,
-    "flask route": lambda: flask.Flask("shop").route,
+    "flask route": lambda: functools.partial(flask.Flask("shop").route, methods=["GET", "post"]),
     "blueprint": lambda: flask.Blueprint("shop", "shop").post,
     "fastapi": lambda: fastapi.FastAPI().post,
     "fastapi router": lambda: fastapi.APIRouter().post,
@@ -65,6 +65,22 @@ def test_the_decorator_above_the_route_is_refused(route: Any, between: Any) -> N
 def test_the_decorator_between_two_routes_is_refused(route: Any) -> None:
     with pytest.raises(tenure.InvalidError, match="already a route"):
         route("/v2/pay")(idempotent()(route("/v1/pay")(pay_function())))
+
+
+@pytest.mark.parametrize(
+    ("create", "get"),
+    [
+        (lambda: flask.Flask("shop"), "get"),
+        (lambda: flask.Flask("shop"), "route"),
+        (lambda: flask.Blueprint("shop", "shop"), "get"),
+        (fastapi.FastAPI, "get"),
+        (ninja.Router, "get"),
+    ],
+)
+def test_a_function_can_be_a_plain_route_for_reads_too(create: Any, get: str) -> None:
+    pay = getattr(create(), get)("/quote")(pay_function())
+
+    create().post("/pay")(idempotent()(pay))
 
 
 def test_a_factory_can_protect_one_function_again_and_again(route: Any) -> None:

@@ -260,7 +260,8 @@ class Job:
 
         A wait must stand alone, or the job is dead. Call it in the handler's own task or thread,
         while no step or `once` is running, and no lock or unconfirmed reservation is held. Before
-        it, call `once`, `enqueue`, `take` and `reserve`, and change counters, only inside steps.
+        it, call `once`, `enqueue`, `take`, `reserve` and `update`, and change counters, only inside
+        steps.
         """
         request = {**receipt(self), "timeout_ms": _wait_ms(timeout, "timeout")}
         return self._steps.run(Wait(self._steps, "wait", name, request))
