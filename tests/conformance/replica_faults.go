@@ -10,6 +10,10 @@ import (
 	"tenure.dev/tests/launch"
 )
 
+// handoverPause is the time before each restart of kill-rolling. The dead leader has then missed a
+// renewal, and its TTL has not run out.
+const handoverPause = electionTTL * 3 / 4
+
 var replicaFaults = []fleetFault[*service]{
 	{"force-release", (*service).forceReleases},
 	{"kill", (*service).killLeader},
@@ -17,6 +21,8 @@ var replicaFaults = []fleetFault[*service]{
 	{"silent-member", (*service).silenceMembers},
 	{"cut-off", (*service).cutOffLeader},
 	{"deploy", (*service).deploy},
+	{"rolling", (*service).rollingRestart},
+	{"kill-rolling", (*service).killDuringHandovers},
 	{"short-outage", func(s *service) error { return s.outage("freeze", "continue", electionTTL/3) }},
 	{"restart", func(s *service) error { return s.outage("kill", "start", 0) }},
 	{"long-outage", func(s *service) error { return s.outage("kill", "start", 2*electionTTL) }},
@@ -139,6 +145,79 @@ func (s *service) deploy() error {
 		}
 	}
 	return nil
+}
+
+// rollingRestart restarts every member in turn, as an upgrade does. After each restart, a replica
+// must lead, which may be the same one.
+func (s *service) rollingRestart() error {
+	for _, m := range s.cluster.members {
+		since := time.Now()
+		if err := s.restartMember(m); err != nil {
+			return err
+		}
+
+		after, err := s.awaitCluster()
+		if err != nil {
+			return err
+		}
+		if err := s.awaitLeader(since, after, 0); err != nil {
+			return err
+		}
+	}
+	return s.settle()
+}
+
+// killDuringHandovers kills the leader, and keeps restarting the member that leads the cluster until
+// another replica leads. If each handover renewed the dead session, none ever would.
+func (s *service) killDuringHandovers() error {
+	s.removeReplica(s.leader)
+	since := time.Now()
+
+	isLed, restarted := make(chan struct{}), make(chan error, 1)
+	go func() { restarted <- s.repeatHandovers(isLed) }()
+	err := s.awaitLeader(since, 0, s.token+1)
+	close(isLed)
+
+	if err := errors.Join(err, <-restarted); err != nil {
+		return err
+	}
+	return s.addReplica()
+}
+
+func (s *service) repeatHandovers(stop <-chan struct{}) error {
+	for {
+		select {
+		case <-stop:
+			return nil
+		case <-time.After(handoverPause):
+		}
+
+		leader, err := s.cluster.leader()
+		if err != nil {
+			return err
+		}
+		if err := s.restartMember(s.cluster.members[leader]); err != nil {
+			return err
+		}
+	}
+}
+
+// restartMember stops a member with SIGTERM, so a leader hands over first. It returns when the
+// member serves again.
+func (s *service) restartMember(m *launch.Member) error {
+	if err := m.Terminate(); err != nil {
+		return err
+	}
+	select {
+	case <-m.Done():
+	case <-time.After(s.patience):
+		return errors.New("a member does not stop after SIGTERM")
+	}
+
+	if err := m.Spawn(); err != nil {
+		return err
+	}
+	return m.AwaitReady()
 }
 
 func (s *service) outage(begin, end string, length time.Duration) error {

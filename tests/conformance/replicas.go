@@ -2,9 +2,10 @@ package main
 
 // The mode -replicas: a service with three replicas must always get a leader, and never two.
 //
-// Each replica is a driver process with one campaign, whose work writes its token into a key. A
-// round injects one fault after another. After each one, it measures the time until someone leads,
-// waits until all replicas campaign again, and checks the new writes against the lock's history.
+// Each replica is a driver process with one campaign, whose work writes its token into a key
+// without naming the lock. A round injects one fault after another. After each one, it measures the
+// time until someone leads, waits until all replicas campaign again, and checks the new writes
+// against the lock's history.
 //
 // The work lingers after a loss until observe has seen that. So old work and new work do run at the
 // same time, and an overlap within a process lasts long enough to be seen.
