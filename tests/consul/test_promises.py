@@ -1132,6 +1132,24 @@ def test_a_response_that_repeats_small_records_is_charged_in_full(start):
     until(lambda: 'tenure_buffer_bytes{kind="response"} 0\n' in member.read("metrics"))
 
 
+def test_many_readers_of_a_large_service_do_not_hold_memory_while_they_wait(start):
+    member = start(1, "--memory-buffer-limit", "32MiB").members[0]
+
+    def add(n):
+        body = {"service": "web", "instance": f"i{n}", "address": "10.0.0.1", "check": {"ttl_ms": 600_000}}
+        assert request(member.endpoint, "POST", "/v1/services:register", body).status == 200
+
+    def read(tag):
+        # Few instances match, so only the read is large, and not its response.
+        return member.get(f"/v1/health/service/web?filter={quote(f'Service.ID == i{tag % 4}')}").json
+
+    with ThreadPoolExecutor(100) as threads:
+        list(threads.map(add, range(500)))
+        lists = list(threads.map(read, range(100)))
+
+    assert [[it["Service"]["ID"] for it in found] for found in lists] == [[f"i{n % 4}"] for n in range(100)]
+
+
 def test_a_body_is_charged_as_the_tree_that_it_becomes(start):
     member = start(1, *SMALL_BUFFER).members[0]
     node = {"Node": "a", "Address": "10.0.0.1"}

@@ -28,6 +28,14 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| {
         in_rounds(|| measure(t, "peers", args))
     }),
+    suite("followers", &[GO], "", |t, args| {
+        let (server, args) = tools::chosen_server(t, args)?;
+        t.with("TENURE", &server).run(
+            &tools::build_go(t, "tests", "./conformance/fleet", "fleet")?,
+            "",
+            args,
+        )
+    }),
     suite("speed/gate", &[NGINX], "", |t, args| in_rounds(|| measure(t, "gate", args))),
     suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--only lock", clients),
     suite("speed/member", &[GO], "--only empty,put64,get64,lock", |t, args| {

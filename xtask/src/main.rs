@@ -100,6 +100,7 @@ Proofs:
   handlers          2,000 generated handlers in each client, under deployments, outages and crashes: `-seed 20 -seeds 20`
   replicas          three leaders in each client, under kills, freezes, deployments and outages, with the time until one leads
   discovery         a front end in each client follows three instances under kills, deployments and outages
+  followers         what deploying 2,000 instances under 200 followers costs a --release build
   payments          payments with default settings, under faults and a restore, with none charged twice or lost: `-seed 17`
   payments-long     the same for half an hour, with a --release build
   dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges

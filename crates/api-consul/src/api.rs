@@ -21,10 +21,13 @@ use tenure_runtime::config::ConsulFiles;
 use tenure_runtime::context::{ApiMetrics, ApiStatus};
 use tenure_runtime::driver::handle::{MemberStats, Renewals, RequestError, View};
 use tenure_runtime::limits::request_budget::LimitExceeded;
+use tenure_runtime::limits::single_flight::SingleFlight;
 use tenure_runtime::metrics::{Counter, Exposition};
 use tenure_runtime::tasks::quorum_loss::ServiceState;
 use tenure_runtime::{Config, Consistency, Context, lock, strip_scheme};
 use tokio::time::Instant;
+
+use crate::blocking::RenderedResult;
 
 /// The release of Consul whose behaviour is followed.
 pub const CONSUL_VERSION: &str = "1.16.3";
@@ -130,6 +133,8 @@ pub struct ConsulApi {
     /// Response digests by query and index, in two generations: the current one, then the previous
     /// one.
     digests: Mutex<[HashMap<u64, u64>; 2]>,
+    /// The large reads that wait for their turn, by query.
+    pub(crate) large_reads: SingleFlight<String, RenderedResult>,
 }
 
 impl ConsulApi {
@@ -181,6 +186,7 @@ impl ConsulApi {
             returns_after_removal: config.returns_after_removal(),
             is_leaving: AtomicBool::new(false),
             digests: Mutex::default(),
+            large_reads: SingleFlight::default(),
             context,
         }
     }

@@ -7,6 +7,9 @@
 //! redundant response. It never misses a change.
 //!
 //! A waiting reader costs one watch on its own keys, and adds no cost to writes of other keys.
+//!
+//! A change of a large service wakes all its readers at once, and their results would not fit into
+//! memory together. So large reads take turns, and those that are identical share one response.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
@@ -21,7 +24,8 @@ use tenure_runtime::context::StreamPermitError;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::driver::principal::Principal;
 use tenure_runtime::driver::response_queue::{ResponseReceiver, StreamItem};
-use tenure_runtime::limits::request_budget::RequestBudget;
+use tenure_runtime::limits::offload::LARGE_BYTES;
+use tenure_runtime::limits::request_budget::{Computed, RequestBudget};
 use tenure_runtime::tasks::quorum_loss::Interruption;
 use tenure_runtime::watch::dispatcher::WatchRequest;
 use tenure_runtime::watch::subscription::object_span;
@@ -91,16 +95,25 @@ pub(crate) struct BlockingQuery {
 }
 
 /// A query result with its rendered response.
-struct RenderedResult {
+#[derive(Clone)]
+pub(crate) struct RenderedResult {
     /// The index that is reported to the client.
     index: u64,
-    /// The response has been the same since this revision.
-    unchanged_since: u64,
+    /// See [`QueryResult::changed`].
+    changed: Option<u64>,
     topic: Span,
     /// The revision of the state when the query was evaluated.
     revision: u64,
     page: Payload,
     digest: u64,
+}
+
+impl RenderedResult {
+    /// Whether a client with this index has this response. A query whose index is not a revision
+    /// cannot say when it last changed, so the index must be the same.
+    fn is_unchanged_since(&self, client_index: u64) -> bool {
+        self.changed.map_or(self.index == client_index, |changed| changed <= client_index)
+    }
 }
 
 fn too_many_queries(error: StreamPermitError) -> ConsulError {
@@ -146,7 +159,7 @@ impl Call {
         // Only wait if the client has sent an index and already has this response: either nothing
         // has changed since that index, or the response at that index had the same digest.
         let is_unchanged = || {
-            current.unchanged_since <= client_index
+            current.is_unchanged_since(client_index)
                 || self.api.cached_digest(self.query_key(client_index)) == Some(current.digest)
         };
         if client_index == 0 || !is_unchanged() {
@@ -258,39 +271,75 @@ impl Call {
         query: &BlockingQuery,
         consistency: Consistency,
     ) -> Result<RenderedResult, ConsulError> {
-        let read = query.read.clone();
-        let read = move |view: &View<'_>, budget: &mut RequestBudget| {
-            read(view, budget).map(|result| (result, view.machine.revision().0))
+        if let (Some(small), _permit) = self.read_state(query, consistency, LARGE_BYTES).await? {
+            return self.render_result(small).await;
+        }
+
+        // The shared read begins after each caller's own read, so a stale one is new enough.
+        let key = format!("{:?}", (self.query_identity(), self.params.has("pretty")));
+        let flight = self.api.large_reads.join(key);
+        let shared = async {
+            let _turn = self.context.large_read_turn().await?;
+            flight.close();
+
+            let (result, _permit) = self.read_state(query, Consistency::Stale, usize::MAX).await?;
+            self.render_result(result.expect("no result is larger")).await
         };
-        let ((QueryResult { changed, topic, mut render }, revision), _permit) = if query.is_light {
-            self.query(consistency, self.with_budget(read)).await??
-        } else {
-            self.expensive_query(consistency, read).await?
+        flight.run(Box::pin(shared)).await
+    }
+
+    /// Returns the query's result and the state's revision, unless that takes more than `bytes_max`.
+    async fn read_state(
+        &self,
+        query: &BlockingQuery,
+        consistency: Consistency,
+        bytes_max: usize,
+    ) -> Result<Computed<Option<(QueryResult, u64)>>, ConsulError> {
+        let read = query.read.clone();
+        let bytes_max = if query.is_light { usize::MAX } else { bytes_max };
+        let read = move |view: &View<'_>, budget: &mut RequestBudget| {
+            let result = read(view, budget)?;
+            if budget.bytes() > bytes_max {
+                budget.release(budget.bytes());
+                return Ok(None);
+            }
+            Ok(Some((result, view.machine.revision().0)))
         };
 
+        if query.is_light {
+            self.query(consistency, self.with_budget(read)).await?
+        } else {
+            self.expensive_query(consistency, read).await
+        }
+    }
+
+    async fn render_result(
+        &self,
+        (QueryResult { changed, topic, mut render }, revision): (QueryResult, u64),
+    ) -> Result<RenderedResult, ConsulError> {
         let is_pretty = self.params.has("pretty");
         let render = move |budget: &mut RequestBudget| {
             let (index, page) = render(budget)?;
             Ok::<_, ConsulError>((index, digest(&page), page.indented_if(is_pretty, budget)?))
         };
         let ((index, digest, page), _) = self.context.compute(render).await?;
-
-        // A query whose index is not a revision cannot say when it last changed. Treat it as never
-        // changed (0) if the client has the same index, and otherwise as newer than any index.
-        let unchanged_since =
-            changed.unwrap_or(if index == query.client_index { 0 } else { u64::MAX });
-        Ok(RenderedResult { index, unchanged_since, topic, revision, page, digest })
+        Ok(RenderedResult { index, changed, topic, revision, page, digest })
     }
 
-    /// The digest cache key for this request's query at `index`.
-    fn query_key(&self, index: u64) -> u64 {
+    /// Everything in the request that its response depends on, apart from the indentation.
+    fn query_identity(&self) -> impl Hash + std::fmt::Debug {
         let params: Vec<_> = self
             .params
             .0
             .iter()
             .filter(|(name, _)| !IGNORED_PARAMS.contains(&name.as_str()))
             .collect();
-        digest(&(self.path, &self.name, params, &self.agent, self.context.principal.name(), index))
+        (self.path, &self.name, params, &self.agent, self.context.principal.name())
+    }
+
+    /// The digest cache key for this request's query at `index`.
+    fn query_key(&self, index: u64) -> u64 {
+        digest(&(self.query_identity(), index))
     }
 
     fn with_index(
@@ -301,7 +350,7 @@ impl Call {
     ) -> Response<Body> {
         // A single key's index changes only when its response does, so its digest need not be
         // cached.
-        if current.topic.end.is_some() || self.path != "kv/" || current.unchanged_since != index {
+        if current.topic.end.is_some() || self.path != "kv/" || current.changed != Some(index) {
             self.api.cache_digest(self.query_key(index), current.digest);
         }
         let mut response = self.respond(current.page);

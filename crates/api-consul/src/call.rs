@@ -223,7 +223,7 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain";
 
 /// A response without its headers.
-#[derive(Hash)]
+#[derive(Clone, Hash)]
 pub(crate) struct Payload {
     pub(crate) status: StatusCode,
     pub(crate) content_type: Option<&'static str>,

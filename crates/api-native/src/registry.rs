@@ -225,12 +225,8 @@ pub(crate) fn reserve_for_get(
         return Ok(None);
     }
     let mut budget = RequestBudget::on_driver(connection);
-    for (_, instance, is_kept) in view.machine.instances(namespace, &request.service) {
-        budget.charge(if instance.is_wanted(request, is_kept) {
-            instance_bytes(instance)
-        } else {
-            0
-        })?;
+    for (_, instance, _) in view.machine.select_instances(namespace, request).wanted {
+        budget.charge(instance_bytes(instance))?;
     }
     Ok(budget.into_permit())
 }

@@ -24,11 +24,11 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Decision, Delivery, Error, EventKind, Fingerprint,
-    Follower, Health, Idempotent, JobHandle, JobResultError, Leader, LeaseState, LockGuard,
-    MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError,
-    RunError, SendOutcome, ServiceCheck, ServiceInstances, Session, Settlement, Snooze, Step,
-    StepOutcome, StoredResult, Term, TlsOptions, UnknownOutcome, Watch, v1,
+    Attempt, Check, Client, ClientOptions, Decision, Delivery, Error, EventKind, Fence,
+    Fingerprint, Follower, Health, Idempotent, JobHandle, JobResultError, Leader, LeaseState,
+    LockGuard, MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration, Reservation,
+    RetryableError, RunError, SendOutcome, ServiceCheck, ServiceInstances, Session, Settlement,
+    Snooze, Step, StepOutcome, StoredResult, Term, TlsOptions, UnknownOutcome, Watch, unfenced, v1,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -47,6 +47,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 enum Handle {
     Session(Session),
     Lock(Arc<LockGuard>),
+    /// The block of a lock, with its guard until it ends.
+    Block(Fence, Option<LockGuard>),
     Work(Worker),
     Follower(Arc<dyn Followed>),
     Reservation(Reservation),
@@ -174,6 +176,25 @@ impl Driver {
                 self.keep(call, Handle::Lock(Arc::new(guard)));
                 Ok(json!({"token": token}))
             }
+            "locked.begin" => {
+                let outer = match args.get("inside") {
+                    Some(block) => self.fence(block)?,
+                    None => Fence::default(),
+                };
+                let guard = client.session().ttl(time("ttl_ms")).await?.lock(text("name")).await?;
+                let fence = outer.scope(async { guard.fence() }).await;
+                let token = guard.token();
+                self.keep(call, Handle::Block(fence, Some(guard)));
+                Ok(json!({"token": token}))
+            }
+            "locked.end" => {
+                let guard = match self.made.lock().expect("no panic").get_mut(name(&call["on"])) {
+                    Some(Handle::Block(_, guard)) => guard.take(),
+                    _ => None,
+                };
+                done(guard.ok_or("no block has this name")?.release().await)
+            }
+            "fenced.put" => done(self.fence(&call["on"])?.scope(write(&client, args)).await),
             "lock.state" | "leader.state" => lost(self.lock(call)?.state()),
             "lock.wait_lost" => {
                 self.lock(call)?.lost().await;
@@ -612,6 +633,14 @@ impl Driver {
         }
     }
 
+    fn fence(&self, on: &Value) -> Result<Fence, Failure> {
+        match self.made.lock().expect("no panic").get(name(on)) {
+            Some(Handle::Block(fence, _)) => Ok(fence.clone()),
+            Some(Handle::Campaign(it)) => Ok(it.state.lock().expect("no panic").fence.clone()),
+            _ => Err(format!("no block or campaign is named {on}").into()),
+        }
+    }
+
     fn lock(&self, call: &Value) -> Result<Arc<LockGuard>, Failure> {
         match self.made.lock().expect("no panic").get(name(&call["on"])) {
             Some(Handle::Lock(guard)) => Ok(Arc::clone(guard)),
@@ -622,6 +651,23 @@ impl Driver {
 
 fn name(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// Makes the write of `fenced.put`.
+async fn write(usual: &Client, args: &Value) -> Result<(), Error> {
+    let other = || client(ClientOptions::default());
+    let client = if args["other_client"] == true { other()? } else { in_namespace(usual, args)? };
+    let (key, value) = (name(&args["key"]).to_owned(), name(&args["value"]).to_owned());
+
+    let writing = async {
+        match name(&args["how"]) {
+            "delete" => client.delete(key).await.map(drop),
+            "update" => client.update(key, |_| Some(value.clone().into())).await.map(drop),
+            "txn" => client.transaction().then(Step::put(key, value)).await.map(drop),
+            _ => client.put(key, value).await.map(drop),
+        }
+    };
+    if args["unfenced"] == true { unfenced(writing).await } else { writing.await }
 }
 
 fn job_handle(client: &Client, args: &Value) -> JobHandle {
@@ -1252,6 +1298,8 @@ struct Campaign {
 struct CampaignState {
     terms: Vec<Value>,
     stuck: u32,
+    /// The fence of the latest term.
+    fence: Fence,
 }
 
 impl Campaign {
@@ -1262,6 +1310,8 @@ impl Campaign {
             .candidate(name(&args["name"]))
             .value(name(&args["value"]).to_owned())
             .ttl(Duration::from_millis(args["ttl_ms"].as_u64().unwrap_or_default()))
+            .priority(args["priority"].as_i64().unwrap_or_default() as i32)
+            .lock_delay(Duration::from_millis(args["lock_delay_ms"].as_u64().unwrap_or_default()))
             .on_stuck(move || stuck.state.lock().expect("no panic").stuck += 1);
 
         let running = campaign.clone();
@@ -1283,10 +1333,12 @@ impl Campaign {
     ) -> impl Future<Output = Result<Value, Error>> {
         self.finish.send_replace(None);
         let entry = json!({"token": term.token(), "told": false, "running": true});
+        let fence = term.lock().fence();
+        self.state.lock().expect("no panic").fence = fence.clone();
         self.state.lock().expect("no panic").terms.push(entry);
 
         let task = tokio::spawn(async move {
-            let finish = self.work(&client, &term, &args).await;
+            let finish = fence.scope(self.work(&client, &term, &args)).await;
             self.note("running", false);
             finish
         });
@@ -1303,8 +1355,7 @@ impl Campaign {
     async fn work(&self, client: &Client, term: &Term, args: &Value) -> Value {
         let writing = async {
             while let Some(key) = args["writes"].as_str() {
-                let _ =
-                    client.put(key.to_owned(), term.token().to_string()).require_lock(term).await;
+                let _ = client.put(key.to_owned(), term.token().to_string()).await;
                 sleep(Duration::from_millis(100)).await;
             }
             std::future::pending().await
@@ -1319,9 +1370,20 @@ impl Campaign {
     }
 
     async fn finished(&self) -> Value {
-        let mut finish = self.finish.subscribe();
-        let finish = finish.wait_for(Option::is_some).await.expect("the sender is a field");
-        finish.clone().unwrap_or_default()
+        let mut receiver = self.finish.subscribe();
+        loop {
+            let finish =
+                receiver.wait_for(Option::is_some).await.expect("the sender is a field").clone();
+            let finish = finish.unwrap_or_default();
+            let Some(key) = finish["put"].as_str() else { return finish };
+
+            self.finish.send_replace(None);
+            let hasty = client(ClientOptions::default().timeout(Duration::from_secs(1)));
+            if let Err(error) = hasty.expect("it has worked before").put(key.to_owned(), "x").await
+            {
+                return json!({"error": format!("the plan was not written: {error}")});
+            }
+        }
     }
 
     fn note(&self, field: &str, value: bool) {

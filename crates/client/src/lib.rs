@@ -13,8 +13,9 @@
 //!   history that it needs was compacted.
 //!
 //! A lock alone cannot stop a process that was paused, and continues after its lease has ended. So
-//! let the write itself be checked: pass the fencing token to the resource, or use
-//! [`Put::require_lock`] and its siblings for keys of this service.
+//! let the write itself be checked: pass the fencing token to the resource. For keys of this
+//! service, a leader's work does that by itself. Other code uses [`LockGuard::fence`] or
+//! [`Put::require_lock`].
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), tenure_client::Error> {
@@ -74,6 +75,7 @@ pub use jobs::schedule::{PutSchedule, Schedule};
 pub use jobs::step::JobStep;
 pub use jobs::worker::{Work, WorkStats};
 pub use leases::campaign::{Candidate, Term};
+pub use leases::fence::{Fence, unfenced};
 pub use leases::lease;
 pub use leases::lease::{LeaseState, LeaseTiming, LostReason};
 pub use leases::lock::{Acquire, LockGuard};

@@ -39,7 +39,7 @@ select count(*) = 8 into has_tables from pg_class where relnamespace = own_schem
 -- still use the old name.
 bound_functions := array(select proname from pg_proc where pronamespace = own_schema and own_path = any(proconfig));
 if installed_version = own_version and has_tables
-  and bound_functions @> '{tenure_fence, tenure_once, tenure_idem, tenure_protect, tenure_bypass}'
+  and bound_functions @> '{tenure_fence, tenure_once, tenure_idem, tenure_protect, tenure_reset, tenure_bypass}'
 then return; end if;
 
 -- Replacing a function resets its settings, so note the waits that an operator may have changed.

@@ -12,6 +12,7 @@
 --   select tenure_protect('report', 'reports/nightly');   from now on, each write needs that fence
 --   select tenure_bypass('reports/nightly');       lets this transaction write without a token
 --   select tenure_unprotect('report');             removes the protection
+--   select tenure_reset('reports/nightly', 34);    accepts token 34 again, after one of another cluster
 --
 -- Some proxies send each `select` to a replica. A write can call the fence itself:
 --   update stock set left_over = 4 where id = 7 and tenure_fence('reports/nightly', 34) = 34;
@@ -100,8 +101,7 @@ begin
       update tenure_fence f set violations = f.violations + 1 where f.resource = $1;
       return coalesce($2, stored.token);
     elsif stored.issuer <> coalesce($4, '') then
-      advice := 'Name the issuer of the token. To let another one take over, update the row of the resource in '
-        'tenure_fence.';
+      advice := 'Name the issuer of the token. To let another one take over, call tenure_reset with its token.';
     end if;
   end if;
   -- Inside a savepoint, rows are written under an id of its own. The error takes this row back.
@@ -245,12 +245,30 @@ exception when lock_not_available then
       tenure_blocker('tenure_fence', (select f.xmax from tenure_fence f where f.resource = $1)));
 end $$;
 
+-- Makes `token` the highest one, and forgets the issuer. It takes the current holder's token, so that
+-- earlier holders stay refused.
+create or replace function tenure_reset(resource text, token bigint) returns void
+language plpgsql set lock_timeout = '5s' as $$
+begin
+  if $2 is null or $2 < 1 then
+    raise exception 'tenure_reset needs the token of the current holder, such as tenure_reset(''pricing'', 34)';
+  end if;
+
+  -- The trigger allows a lower token only together with another issuer.
+  update tenure_fence f set issuer = coalesce(f.issuer, '') || '/reset' where f.resource = $1;
+  update tenure_fence f set issuer = null, token = $2, seq = null where f.resource = $1;
+  if not found then
+    raise exception 'resource "%" has no fence: `select resource from tenure_fence` lists them', $1;
+  end if;
+end $$;
+
 -- The functions always use the tables in their own schema, not in the search path of the caller.
 -- With a schema for each customer, they could otherwise use the fence of another one.
 execute pg_catalog.format('alter function tenure_fence set search_path = %1$I, pg_temp;
   alter function tenure_once set search_path = %1$I, pg_temp;
   alter function tenure_idem set search_path = %1$I, pg_temp;
   alter function tenure_protect set search_path = %1$I, pg_temp;
+  alter function tenure_reset set search_path = %1$I, pg_temp;
   alter function tenure_bypass set search_path = %1$I, pg_temp', current_schema());
 
 create or replace function tenure_changed(changed bigint) returns bigint language plpgsql as $$
@@ -262,7 +280,8 @@ end $$;
 
 create or replace function tenure_keep() returns trigger language plpgsql as $$
 begin
-  raise exception 'the highest token of a resource is never deleted, and lowered only for a new issuer';
+  raise exception 'the highest token of a resource is never deleted, and lowered only for a new issuer'
+    using hint = 'After a token of another cluster, call tenure_reset with the token of the current holder.';
 end $$;
 -- Creating a trigger takes a lock that waits for all open transactions with a fence, and blocks all
 -- later ones. So do not create it again.

@@ -9,8 +9,8 @@
 --
 -- Fence: an error if a higher token, or this operation number under this token, has been used. It
 -- rolls back the whole transaction, savepoints too, so that the rightful holder can write at once.
--- Stop there: a write that follows would be a transaction of its own. For a script use
--- `sqlite3 -bail`.
+-- Stop there: a write that follows would be a transaction of its own. The shell may continue
+-- after an error, even with `-bail`, so let each write of a script check the fence too: see below.
 -- [fence]
 --  insert into tenure_fence (resource, token, seq, issuer) values ('reports/nightly', 34, null, null)
 --  on conflict (resource) do update set token = excluded.token, issuer = coalesce(issuer, excluded.issuer),

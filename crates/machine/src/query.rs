@@ -8,6 +8,7 @@ use std::fmt;
 use std::ops::Bound;
 use tenure_wire::tenure::v1;
 
+use crate::SessionApi;
 use crate::entry::check;
 use crate::entry::codec::MAX_DEPTH;
 use crate::entry::command::{Limit, MemberRole, Op, Range, Ticket, Txn};
@@ -218,6 +219,10 @@ impl Machine {
     /// A live session.
     pub fn session(&self, id: SessionId) -> Option<SessionInfo> {
         self.sessions.get(id).map(|session| self.session_info(session))
+    }
+
+    pub fn session_api(&self, id: SessionId) -> Option<SessionApi> {
+        self.sessions.get(id).map(|session| session.attrs.create.api)
     }
 
     /// Every session with its token, its time to live, and its remaining time at the last

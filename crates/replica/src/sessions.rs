@@ -19,6 +19,10 @@
 //! remaining time to the log, as a checkpoint that a new leader starts from. A renewal invalidates
 //! the checkpoint, so it succeeds only after an entry has cleared the checkpoint.
 //!
+//! Before a planned transfer, the leader also writes checkpoints for silent sessions. Otherwise a
+//! rolling restart would renew the lease of a dead process once for each member. A checkpoint never
+//! ends a session before its deadline, and time without a leader is added to it.
+//!
 //! # Dropped proposals
 //!
 //! The consensus library may drop a proposal when too much is uncommitted. So every proposal that
@@ -26,7 +30,8 @@
 //!
 //! # Limits
 //!
-//! A dead session may outlive its deadline: each leader change adds up to one full time to live.
+//! A dead session may outlive its deadline: each unplanned leader change adds up to one full time
+//! to live.
 
 use crate::peer::RenewalReply;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +45,12 @@ pub(crate) const CHECKPOINT_EVERY_MS: u64 = 300_000;
 /// it again. Duplicates are harmless: an expiry names the session's incarnation, and renewals
 /// succeed only after the checkpoint is cleared.
 const RETRY_MS: u64 = 5_000;
+
+/// The least time that a checkpoint before a transfer leaves, in which a late renewal can reach the
+/// new leader. A native session that was renewed within this time needs no checkpoint.
+const TRANSFER_MARGIN_MS: u64 = 500;
+/// The maximum number of checkpoints before a transfer, which waits for them.
+const TRANSFER_CHECKPOINTS_MAX: usize = 10_000;
 
 /// The result of a renewal that waited for a log entry: the caller's ticket, the session, and the
 /// reply.
@@ -184,6 +195,38 @@ impl SessionDeadlines {
         due
     }
 
+    /// Returns the checkpoints to propose before a planned transfer, for the sessions that are
+    /// closest to their end.
+    ///
+    /// A native client gives its session up at the deadline, so it loses nothing by a checkpoint.
+    /// Clients of other APIs may count on a new leader's full TTL, so their sessions need to have
+    /// missed a renewal.
+    pub(crate) fn before_transfer(
+        &mut self,
+        now: u64,
+        is_native: impl Fn(SessionId) -> bool,
+    ) -> Vec<Op> {
+        let is_silent = |id: SessionId, session: &Session| {
+            let is_live = matches!(session.state, SessionState::Live | SessionState::Checkpointed);
+            let silent_ms = session.ttl_ms.saturating_sub(session.deadline.saturating_sub(now));
+            let usual_ms = if is_native(id) { 0 } else { session.ttl_ms / 2 };
+            is_live
+                && session.ttl_ms < NEVER_EXPIRES_MS
+                && silent_ms > usual_ms.max(TRANSFER_MARGIN_MS)
+        };
+        let mut silent: Vec<_> =
+            self.sessions.iter_mut().filter(|(id, session)| is_silent(**id, session)).collect();
+        silent.sort_by_key(|(_, session)| session.deadline);
+        silent.truncate(TRANSFER_CHECKPOINTS_MAX);
+
+        let checkpoint = |(id, session): (&SessionId, &mut Session)| {
+            session.state = SessionState::Checkpointed;
+            let remaining_ms = Some(session.deadline.saturating_sub(now).max(TRANSFER_MARGIN_MS));
+            Op::SessionCheckpoint { session: *id, token: session.token, remaining_ms }
+        };
+        silent.into_iter().map(checkpoint).collect()
+    }
+
     pub(crate) fn next(&self) -> Option<u64> {
         self.queue.first().map(|&(at, _)| at)
     }
@@ -316,6 +359,23 @@ mod tests {
     const TERM: Term = Term(3);
     const EXPIRE: Op = Op::SessionExpire { session: S, token: 5, term: TERM };
     const CLEAR: Op = Op::SessionCheckpoint { session: S, token: 5, remaining_ms: None };
+
+    #[test]
+    fn a_transfer_checkpoints_silent_sessions_and_a_renewal_clears_that_first() {
+        let left = |ms| [Op::SessionCheckpoint { session: S, token: 5, remaining_ms: Some(ms) }];
+        assert_eq!(one(9_000).before_transfer(500, |_| true), []);
+        assert_eq!(one(9_000).before_transfer(4_500, |_| false), []);
+        assert_eq!(one(9_000).before_transfer(5_000, |_| false), left(4_000));
+        assert_eq!(one(9_000).before_transfer(8_999, |_| true), left(500));
+        assert_eq!(one(NEVER_EXPIRES_MS).before_transfer(9_000, |_| true), []);
+
+        let mut d = one(9_000);
+        assert_eq!(d.before_transfer(1_000, |_| true), left(8_000));
+
+        assert_eq!(d.renew(1_001, S, ticket(1)), None);
+        assert_eq!(d.before_transfer(1_002, |_| true), []);
+        assert_eq!(d.due(1_002, TERM, 9), [CLEAR]);
+    }
 
     #[test]
     fn a_renewal_moves_the_deadline_and_a_missed_one_ends_it() {

@@ -13,6 +13,7 @@ use tenure_client::{
     Client, Code, Error, FindInstances, FollowInstances, Health, RegisterInstance, Registration,
     Registry, ServiceCheck, ServiceInstances,
 };
+use tenure_replica::is_loopback;
 use tenure_wire::tenure::v1;
 use tokio::time::{sleep, timeout};
 
@@ -23,7 +24,7 @@ use crate::common::{
     BuilderExt as _, duration, hostname, one_of, operands, parse_pair, print_deleted,
 };
 use crate::connection::{CommonArgs, command_prefix};
-use crate::error::{CommandResult, Failure, exit, exit_code_for};
+use crate::error::{CommandResult, Failure};
 use crate::output::{
     LimitArg, OutputFormat, list_names, output_format, print_table, show, show_change,
     take_response,
@@ -89,9 +90,9 @@ pub(crate) enum ServiceCommand {
         /// Name of the instance [default: the name of this machine and the port]
         #[arg(long, value_name = "NAME")]
         instance: Option<String>,
-        /// Host name or address for callers
-        #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
-        address: String,
+        /// Host name or address for callers [default: 127.0.0.1, if every endpoint is on loopback]
+        #[arg(long, value_name = "HOST")]
+        address: Option<String>,
         #[command(flatten)]
         spec: Box<InstanceArgs>,
         /// The command and its arguments, including all flags after it
@@ -231,6 +232,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
         }
         ServiceCommand::Delete { service, instance } => delete(&client, &service, instance).await,
         ServiceCommand::Run { service, instance, address, spec, command } => {
+            let address = address.map_or_else(|| default_address(&common.endpoints), Ok)?;
             let instance = instance.unwrap_or_else(|| format!("{}:{}", hostname(), spec.port));
             register_and_run(common, &client, &service, &instance, &address, &spec, &command).await
         }
@@ -257,6 +259,26 @@ async fn show_instances(registry: &Registry, filter: InstanceFilter, stale: bool
         }
     }
     Ok(exit_code)
+}
+
+/// Loopback is only right if the callers run on this machine too, and so does the cluster.
+fn default_address(endpoints: &[String]) -> Result<String, Failure> {
+    let Some(remote) = endpoints.iter().find(|endpoint| !is_loopback(endpoint)) else {
+        return Ok("127.0.0.1".to_owned());
+    };
+
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    let own = interfaces.iter().filter(|it| !it.is_loopback() && !it.is_link_local());
+    let own = own.map(if_addrs::Interface::ip).min_by_key(|ip| ip.is_ipv6());
+    let suggestion = own.map_or_else(hostname, |ip| ip.to_string());
+
+    let problem = format!(
+        "--address is needed, because the endpoint {remote} is not on loopback, so callers on \
+         other machines would get 127.0.0.1"
+    );
+    Err(Failure::usage(problem).hint(format!(
+        "name the address at which callers reach it, such as --address {suggestion}"
+    )))
 }
 
 /// Runs `tenure service run`: registers an instance for as long as the command runs. During an
@@ -286,7 +308,7 @@ async fn register_and_run(
     };
     let mut signals = Signals::catch()?;
     let registration = match register().await {
-        Err(error) if is_outage(&error) => {
+        Err(error) if client.is_outage(&error) => {
             err!(
                 "warning: {error}; the command starts, and is registered as soon as a \
                  server responds"
@@ -318,7 +340,7 @@ async fn register_and_run(
         // token of an outer `service run`.
         None => command.env(token, "").env(issuer, ""),
     };
-    run_registered(common, &registry, registration, register, command, &mut signals).await
+    run_registered(common, client, registration, register, command, &mut signals).await
 }
 
 async fn delete(client: &Client, service: &str, instance: Option<String>) -> CommandResult {
@@ -443,7 +465,7 @@ async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
 /// no server has responded, `register` is retried.
 async fn run_registered(
     common: &CommonArgs,
-    registry: &Registry,
+    client: &Client,
     mut registration: Option<Registration>,
     register: impl AsyncFn() -> Result<Registration, Error>,
     command: supervise::Command,
@@ -451,7 +473,7 @@ async fn run_registered(
 ) -> CommandResult {
     let mut running = std::pin::pin!(command.run());
     let is_in_flight = Cell::new(false);
-    let mut register = std::pin::pin!(register_later(register, &is_in_flight));
+    let mut register = std::pin::pin!(register_later(client, register, &is_in_flight));
     let mut must_register = registration.is_none();
     let mut deregistration = None;
     let mut was_replaced = false;
@@ -487,7 +509,7 @@ async fn run_registered(
             () = replaced(registration.as_ref()), if !was_replaced => {
                 was_replaced = true;
                 if let Some(old) = &registration {
-                    describe_replacement(registry, old).await;
+                    describe_replacement(&client.registry(), old).await;
                 }
             }
         }
@@ -518,12 +540,9 @@ async fn run_registered(
     ended?.exit_result()
 }
 
-fn is_outage(error: &Error) -> bool {
-    exit_code_for(error) == exit::UNAVAILABLE
-}
-
 /// Registers as soon as a server responds. `is_in_flight` is true while a request is outstanding.
 async fn register_later(
+    client: &Client,
     register: impl AsyncFn() -> Result<Registration, Error>,
     is_in_flight: &Cell<bool>,
 ) -> Result<Registration, Error> {
@@ -533,7 +552,7 @@ async fn register_later(
         let result = register().await;
         is_in_flight.set(false);
         match result {
-            Err(error) if is_outage(&error) => {}
+            Err(error) if client.is_outage(&error) => {}
             done => return done,
         }
     }

@@ -158,6 +158,34 @@ async fn a_lost_session_with_a_key_is_only_ended_when_it_is_dropped() {
 }
 
 #[tokio::test]
+async fn a_fence_needs_each_of_several_locks_and_ends_with_a_dropped_guard() {
+    let server = Server::start(&[]);
+    let client = connect(&server);
+    let session = client.session().ttl(HOUR).await.unwrap();
+    let both = session.acquire_many(["a", "b"]).await.unwrap();
+    let dropped = session.lock("c").lead(async |leader| leader.fence()).await.unwrap();
+    let in_background = session.lock("d").await.unwrap().fence();
+
+    let release = json!({"name": "b", "expected_token": both.token(), "reason": "it hangs"});
+    call(&server, "locks:force-release", release);
+
+    both.fence().scope(client.put("plan", "late")).await.unwrap_err();
+    assert_eq!(client.get("plan").await.unwrap(), None);
+    dropped.scope(in_background.scope(client.put("plan", "afterwards"))).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_lock_of_another_cluster_fences_nothing() {
+    let (ours, theirs) = (Server::start(&[]), Server::start(&[]));
+    let session = connect(&ours).session().ttl(HOUR).await.unwrap();
+    let other = connect(&theirs);
+
+    let written = session.lock("a").lead(async |_| other.put("plan", "mine").await).await;
+
+    written.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn a_blocked_holder_notices_that_its_lock_was_taken_away() {
     let server = Server::start(&[]);
     let session = connect(&server).session().ttl(SHORT_LEASE).await.unwrap();

@@ -814,3 +814,63 @@ async fn a_registration_is_restored_and_a_cache_survives_an_outage() {
     )
     .await;
 }
+
+#[test]
+fn run_needs_an_address_unless_every_endpoint_is_on_loopback() {
+    let server = Server::start(&[]);
+    let endpoints =
+        format!("{0},{1}", server.address, server.address.replace("127.0.0.1", "0.0.0.0"));
+    let run = ["service", "run", "web", "--port", "80"];
+
+    let refused = tenure(&endpoints, &[&run[..], &["true"]].concat());
+
+    assert!(refused.code != 0 && refused.err.contains("--address is needed"), "{}", refused.err);
+    let address = refused.err.trim_end().rsplit(' ').next().unwrap();
+    let get = [env!("CARGO_BIN_EXE_tenure"), "service", "get", "web"];
+    let listed = ok(&endpoints, &[&run[..], &["--address", address], &get].concat());
+    assert!(listed.contains(address) && !listed.contains("127.0.0.1"), "{listed}");
+}
+
+#[test]
+fn a_read_of_changes_has_only_those_unless_the_guard_is_involved() {
+    let server = Server::start(&[]);
+    let post = |call: &str, mut body: Value| {
+        body["service"] = body.get("service").cloned().unwrap_or(json!("web"));
+        let response = server.post(&format!("/v1/services:{call}"), body.to_string());
+        assert_eq!(response.status, 200, "{}", response.body);
+        serde_json::from_str::<Value>(&response.body).unwrap()
+    };
+    let register = |service: &str, id: &str| {
+        let check = json!({"ttl_ms": 600_000});
+        post(
+            "register",
+            json!({"service": service, "instance": id, "address": "h", "check": check}),
+        )
+    };
+    let fail = |id: &str| post("heartbeat", json!({"instance": id, "health": "CRITICAL"}));
+    let mut after = json!(0);
+    let mut changes = || {
+        let reply = post("get", json!({"only_changes": true, "after": after}));
+        after = reply["header"]["revision"].clone();
+        let ids = reply["instances"].as_array().into_iter().flatten().map(|it| &it["instance"]);
+        json!([reply["partial"] == true, ids.collect::<Vec<_>>(), reply["removed"]])
+    };
+    for id in ["a", "b", "c", "d"] {
+        register("web", id);
+    }
+    assert_eq!(changes(), json!([false, ["a", "b", "c", "d"], []]));
+
+    register("web", "e");
+    register("web2", "f");
+    post("deregister", json!({"instance": "a"}));
+    fail("b");
+    assert_eq!(changes(), json!([true, ["e"], ["a", "b"]]));
+    assert_eq!(changes(), json!([true, [], []]));
+
+    post("guard", json!({"percent": 50}));
+    fail("c");
+    fail("d");
+    assert_eq!(changes()[0], false, "the guard has begun");
+    post("guard", json!({"percent": 0}));
+    assert_eq!(changes(), json!([false, ["e"], []]), "the guard has ended");
+}

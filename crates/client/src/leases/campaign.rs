@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::FusedFuture;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::lease::LostReason;
@@ -39,6 +39,8 @@ const LOG_WAIT: Duration = Duration::from_secs(1);
 /// The pause after a failed try to campaign. It doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The first pause after a term that an outage has ended. It doubles up to the TTL.
+const TERM_PAUSE_MIN: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
     /// The elections whose work is running in this task.
@@ -99,8 +101,9 @@ impl Term {
         }
     }
 
-    /// The lock, for example to [publish](LockGuard::publish) another value. It is still held
-    /// during a stop, so end loops by [`Term::check`] or [`Term::ended`].
+    /// The lock, for example to [publish](LockGuard::publish) another value, or to give a spawned
+    /// task its [fence](LockGuard::fence). It is still held during a stop, so end loops by
+    /// [`Term::check`] or [`Term::ended`].
     pub fn lock(&self) -> &LockGuard {
         &self.guard
     }
@@ -115,9 +118,7 @@ impl Client {
     /// let stop = async { _ = tokio::signal::ctrl_c().await };
     /// let plan = async |term: tenure_client::Term| {
     ///     while term.check().is_ok() {
-    ///         if let Err(error) = client.put("plan", "mine").require_lock(&term).await {
-    ///             eprintln!("the plan was not written: {error}");
-    ///         }
+    ///         client.put("plan", "mine").await?; // refused once another process leads
     ///         tokio::time::sleep(Duration::from_secs(1)).await;
     ///     }
     ///     Ok::<(), tenure_client::Error>(())
@@ -169,13 +170,27 @@ struct Progress {
     logged_error: Option<&'static str>,
 }
 
+enum TermEnd<R> {
+    /// The work's result ends the campaign.
+    Finished(R),
+    /// The lock was lost, or the program has stopped the campaign.
+    Interrupted,
+    /// The work has failed in an outage.
+    Outage,
+}
+
 impl Candidate {
     /// Runs `work` whenever this process leads. At a loss, the work is dropped at its next
     /// `.await`, and the call campaigns again. It outlasts outages.
     ///
+    /// The work's writes of keys have the lock's [fence](LockGuard::fence).
+    ///
     /// Returns `None` after `stop` has completed, which drops the work too. If the work ends by
-    /// itself, the call steps down and returns its result, unless the lock turns out to be lost. An
-    /// error also ends only the term if an outage lasts until the lock is lost.
+    /// itself, the call steps down and returns its result, unless the lock turns out to be lost.
+    ///
+    /// An error ends only the term if the work's last call has failed in an
+    /// [outage](Client::is_outage), or if no server confirms the step-down while the lease lasts.
+    /// The next campaign then begins after 250 ms, and that pause doubles up to the TTL.
     ///
     /// **If the work is still running 30 s after a loss, the process ends** with exit code 1,
     /// unless [`Candidate::on_stuck`] is set. Work counts as running while a [`Term`] exists.
@@ -198,18 +213,22 @@ impl Candidate {
         let leading = self.elections_of_work()?;
         let mut stop = pin!(stop.fuse());
         let mut progress = Progress::default();
+        let mut pause = Duration::ZERO;
 
         while !stop.is_terminated() {
             let guard = tokio::select! {
                 biased;
                 () = &mut stop => break,
-                guard = self.win(&mut progress).boxed() => guard?,
+                guard = self.win_after(pause, &mut progress).boxed() => guard?,
             };
 
+            let (began, ttl) = (Instant::now(), guard.session().ttl());
             let work = |term| LEADING.scope(leading.clone(), work(term));
-            if let Some(result) = self.run_term(guard, stop.as_mut(), work).await {
-                return result.map(Some);
-            }
+            pause = match self.run_term(guard, stop.as_mut(), work).await {
+                TermEnd::Finished(result) => return result.map(Some),
+                TermEnd::Interrupted => Duration::ZERO,
+                TermEnd::Outage => pause_after_outage(pause, began.elapsed(), ttl),
+            };
         }
         Ok(None)
     }
@@ -235,8 +254,14 @@ impl Candidate {
 
     // Campaigning.
 
-    /// Campaigns until this process leads.
-    async fn win(&self, progress: &mut Progress) -> Result<LockGuard, Error> {
+    /// Waits for `delay`, and then campaigns until this process leads.
+    async fn win_after(
+        &self,
+        delay: Duration,
+        progress: &mut Progress,
+    ) -> Result<LockGuard, Error> {
+        sleep(delay).await;
+
         let mut pause = RETRY_PAUSE_MIN;
         loop {
             let error = match self.try_to_win(progress).await {
@@ -246,8 +271,7 @@ impl Candidate {
             };
 
             // All errors of an outage count as one.
-            let refusal = error.code().filter(|code| *code != Code::NoQuorum);
-            let kind = refusal.map_or("outage", Code::name);
+            let kind = if self.client.is_outage(&error) { "outage" } else { error.kind_name() };
             if progress.logged_error.replace(kind) != Some(kind) {
                 tracing::warn!(election = self.name, %error, "cannot campaign, and keeps trying");
             }
@@ -295,13 +319,13 @@ impl Candidate {
 
     // Leading.
 
-    /// Runs the work for one term. Returns its result if that ends the campaign.
+    /// Runs the work for one term.
     async fn run_term<T, E: fmt::Display, Fut: Future<Output = Result<T, E>>>(
         &self,
         guard: LockGuard,
         mut stop: Pin<&mut impl FusedFuture<Output = ()>>,
         work: impl FnOnce(Term) -> Fut,
-    ) -> Option<Result<T, E>> {
+    ) -> TermEnd<Result<T, E>> {
         let guard = Arc::new(guard);
         let is_over = watch::Sender::new(false);
         let term = Term { guard: guard.clone(), is_over: is_over.subscribe() };
@@ -309,7 +333,7 @@ impl Candidate {
         let watchdog = AbortOnDropHandle::new(renewal_thread::spawn(watchdog));
 
         let result = {
-            let mut work = pin!(work(term));
+            let mut work = pin!(guard.fence().scope(work(term)));
             let result = tokio::select! {
                 biased;
                 _ = guard.lost() => None,
@@ -319,24 +343,28 @@ impl Candidate {
             is_over.send_replace(true);
             result
         };
+        let has_met_outage = guard.loss().last_call.has_met_outage();
         self.wait_for_clones(&is_over).await;
         drop(watchdog);
 
         let guard = Arc::into_inner(guard).expect("no term is left");
-        let ends_campaign = match self.step_down(guard, stop).await {
-            StepDown::Released => true,
-            StepDown::WasLost => false,
-            // The outage may be why the work has failed, and the service will need a leader again.
-            StepDown::Unconfirmed => matches!(result, Some(Ok(_))),
-        };
-        if ends_campaign {
-            return result;
-        }
+        let step_down = self.step_down(guard, stop).await;
 
-        if let Some(Err(error)) = result {
-            tracing::warn!(election = self.name, %error, "the work of a lost term has failed");
+        // If no server confirms the step-down, that outage may be why the work has failed.
+        let is_outage = has_met_outage || matches!(step_down, StepDown::Unconfirmed);
+        match (result, step_down) {
+            (Some(Err(error)), _) if is_outage => {
+                let message = "the work has failed in an outage, so only its term ends";
+                tracing::warn!(election = self.name, %error, "{message}");
+                TermEnd::Outage
+            }
+            (Some(Err(error)), StepDown::WasLost) => {
+                tracing::warn!(election = self.name, %error, "the work of a lost term has failed");
+                TermEnd::Interrupted
+            }
+            (None, _) | (_, StepDown::WasLost) => TermEnd::Interrupted,
+            (Some(result), _) => TermEnd::Finished(result),
         }
-        None
     }
 
     /// Waits until the tasks and threads of the work have dropped their terms.
@@ -414,6 +442,11 @@ impl Candidate {
     }
 }
 
+/// Keeps a leader whose calls fail from taking the lock again and again.
+fn pause_after_outage(previous: Duration, term: Duration, ttl: Duration) -> Duration {
+    if term >= ttl { TERM_PAUSE_MIN } else { (previous * 2).max(TERM_PAUSE_MIN).min(ttl) }
+}
+
 /// Whether the program or its settings are wrong, so that waiting would not help.
 fn is_mistake(error: &Error) -> bool {
     let is_refused_for_good = matches!(
@@ -423,4 +456,22 @@ fn is_mistake(error: &Error) -> bool {
         )
     );
     is_refused_for_good || matches!(error, Error::Invalid(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_after_an_outage_doubles_up_to_the_ttl_until_a_term_lasts() {
+        let ttl = Duration::from_millis(1_500);
+        let mut pause = Duration::ZERO;
+
+        let pauses = [10, 10, 10, 10, 10, 1_500].map(|term_ms| {
+            pause = pause_after_outage(pause, Duration::from_millis(term_ms), ttl);
+            pause.as_millis()
+        });
+
+        assert_eq!(pauses, [250, 500, 1_000, 1_500, 1_500, 250]);
+    }
 }

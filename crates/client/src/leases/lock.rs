@@ -32,6 +32,7 @@ use crate::transport::clock::{BootTime, millis};
 use crate::transport::context::{self, HeldLock};
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error, Outcome};
+use crate::transport::outage::LastCall;
 use crate::transport::renewal_thread::release_in_background;
 use crate::transport::requests::{RequestId, random_name};
 use crate::transport::trace::Span;
@@ -155,8 +156,8 @@ impl<'a> Acquire<'a> {
     /// To lead again afterwards, use [`Client::candidate`].
     ///
     /// If the lock is lost, the work is dropped at its next `.await`, so it needs to reach one
-    /// often, or call [`LockGuard::check`]. Work that is paused does not notice the loss: pass
-    /// [`LockGuard::token`] to the systems that it writes to.
+    /// often, or call [`LockGuard::check`]. Its writes of keys have the lock's
+    /// [fence](LockGuard::fence). Pass [`LockGuard::token`] to the other systems that it writes to.
     ///
     /// ```no_run
     /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
@@ -179,7 +180,7 @@ impl<'a> Acquire<'a> {
     {
         let guard = Arc::new(self.campaign().await?);
         let done = {
-            let work = work(Arc::clone(&guard));
+            let work = guard.fence().scope(work(Arc::clone(&guard)));
             tokio::select! {
                 biased;
                 reason = guard.lost() => return Err(Error::Lost(reason)),
@@ -478,11 +479,15 @@ pub(crate) struct LockLoss {
     core: Arc<SessionCore>,
     names: Vec<String>,
     token: u64,
-    /// Becomes true when a watch shows that an operator has released one of the locks by force.
+    /// Becomes true when a watch or a refused release shows that one of the locks is gone.
     is_revoked: watch::Sender<bool>,
     /// Once this process releases the locks, their absence proves nothing.
     is_releasing: AtomicBool,
+    /// Becomes true when the server has released all of the locks for this process.
+    is_released: watch::Sender<bool>,
     has_warned: AtomicBool,
+    /// How the last call of the lock's work has ended.
+    pub(crate) last_call: LastCall,
 }
 
 impl LockLoss {
@@ -507,6 +512,50 @@ impl LockLoss {
             reason = self.core.lost() => reason,
             Ok(_) = owned.wait_for(|owned| self.is_unlisted(owned)) => LostReason::TakenAway,
             Ok(_) = is_revoked.wait_for(|is_revoked| *is_revoked) => LostReason::TakenAway,
+        }
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.core.client
+    }
+
+    pub(crate) fn proofs(&self) -> impl Iterator<Item = v1::RequireLock> {
+        let (token, session) = (self.token, self.core.id);
+        self.names.iter().map(move |name| v1::RequireLock { name: name.clone(), token, session })
+    }
+
+    /// Whether the release is over, and has shown no loss.
+    pub(crate) fn is_released(&self) -> bool {
+        *self.is_released.borrow() && !*self.is_revoked.borrow()
+    }
+
+    /// Like `check`, but once a release has begun in time, only its response proves a loss.
+    pub(crate) fn check_for_write(&self) -> Result<(), LostReason> {
+        let checked = self.check();
+        let is_undecided = self.is_releasing.load(Ordering::SeqCst) && !*self.is_revoked.borrow();
+        if is_undecided { Ok(()) } else { checked }
+    }
+
+    /// Waits for the response to a release, if one has begun.
+    pub(crate) async fn release_outcome(&self) {
+        if !self.is_releasing.load(Ordering::SeqCst) {
+            return;
+        }
+
+        let mut is_released = self.is_released.subscribe();
+        tokio::select! {
+            _ = is_released.wait_for(|is_released| *is_released) => {}
+            _ = self.wait() => {}
+        }
+    }
+
+    /// Records the result of a try to release the locks.
+    fn note_release(&self, result: &Result<(), Error>) {
+        if result.is_ok() {
+            self.is_released.send_replace(true);
+        } else if let Some(reason) = result.as_ref().err().and_then(loss_shown_by) {
+            self.is_revoked.send_replace(true);
+            self.warn(&reason);
         }
     }
 
@@ -566,7 +615,9 @@ impl LockGuard {
             is_releasing: AtomicBool::new(false),
             token: grant.token,
             is_revoked: watch::Sender::new(false),
+            is_released: watch::Sender::new(false),
             has_warned: AtomicBool::new(false),
+            last_call: LastCall::default(),
         });
 
         let mut watchers = JoinSet::new();
@@ -726,9 +777,7 @@ impl LockGuard {
         self.loss.is_releasing.store(true, Ordering::SeqCst);
 
         let result = self.release.try_release(self.session.core()).await;
-        if let Some(reason) = result.as_ref().err().and_then(loss_shown_by) {
-            self.loss.warn(&reason);
-        }
+        self.loss.note_release(&result);
         result
     }
 }
@@ -743,7 +792,9 @@ impl Drop for LockGuard {
             return self.loss.warn(&reason);
         }
 
+        self.loss.is_releasing.store(true, Ordering::SeqCst);
         let dropped = Arc::new(DroppedLock {
+            loss: self.loss(),
             release: tokio::sync::Mutex::new(std::mem::take(&mut self.release)),
             _use: SessionUse::of(self.session.core()),
             session: self.session.clone(),
@@ -754,6 +805,7 @@ impl Drop for LockGuard {
 
 /// A lock that is being released in the background. It keeps its session alive until then.
 struct DroppedLock {
+    loss: Arc<LockLoss>,
     release: tokio::sync::Mutex<PendingRelease>,
     _use: SessionUse,
     session: Session,
@@ -768,6 +820,7 @@ impl DroppedLock {
             result = release.try_release(self.session.core()) => result,
             reason = self.session.lost() => return Err(Error::Lost(reason)),
         };
+        self.loss.note_release(&result);
 
         // One of several locks may have been refused for good, while another needs a retry.
         match result {
@@ -779,8 +832,8 @@ impl DroppedLock {
     }
 }
 
-/// The loss that the refusal of a release proves, if any.
-fn loss_shown_by(error: &Error) -> Option<LostReason> {
+/// The loss that the refusal of a release or a fenced write proves, if any.
+pub(crate) fn loss_shown_by(error: &Error) -> Option<LostReason> {
     match error.code().filter(|_| error.outcome() == Outcome::NotApplied)? {
         Code::Fenced => Some(LostReason::TakenAway),
         Code::SessionExpired | Code::NotFound => Some(LostReason::EndedByServer),

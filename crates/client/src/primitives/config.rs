@@ -6,7 +6,8 @@
 //! A [`Follower`] of a setting never replaces a good value with a bad one or with its default. If
 //! the program refuses a version, or the key is deleted, the value stays and is stale. The last
 //! good version can be kept in a file for the next start. That file is written atomically, and has
-//! a checksum.
+//! a checksum. The default is only for a key without a version. In an outage, only the file can
+//! show that: it then has version 0.
 //!
 //! Changes take a moment to arrive, so a value is not always the newest.
 
@@ -22,19 +23,20 @@ use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::config_watch_reply::Type;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::primitives::file::NewFile;
 use crate::primitives::follower::{
-    Follower, FollowerState, Reader, Source, Update, follow, is_outage,
+    Follower, FollowerState, Reader, Source, Update, Watched, follow,
 };
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::commands::command_line;
 use crate::transport::declare::{either, mirror, setters};
 use crate::transport::error::{Code, Error, Problem};
+use crate::transport::requests::jitter;
 use crate::transport::stream::ResumableStream;
 
-/// How long a start waits for the server if it could use another value.
+/// How long a start waits for the server if it could use its file.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a refused version is parsed again. It doubles up to the limit.
 const RECHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -290,7 +292,7 @@ setters! { impl FollowConfig;
     /// A label of this instance, for roll-outs by label.
     fn label(it, name: &str, value: &str) { it.request.labels.push(format!("{name}={value}")) }
 
-    /// Stores the last good version in this file, for the next start.
+    /// Stores the last good version in this file, or that the key has none, for the next start.
     fn cache(it, file: impl Into<PathBuf>) { it.cache = Some(file.into()) }
 
     /// The last good content, for a program that stores it by itself.
@@ -302,11 +304,11 @@ setters! { impl FollowConfig;
     #[doc(hidden)]
     fn rechecks(it) { it.rechecks = true }
 
-    /// The content for a key without a current version, and for a start in an outage.
+    /// The content for a key without a current version.
     fn default(it, content: impl Into<Bytes>) { it.default = Some(content.into()) }
 
-    /// How long the start waits for the server. Default: 5 s if it has a stored value or a default,
-    /// and otherwise as long as any call.
+    /// How long the start tries in an outage. Default: 5 s if it can use its file, and otherwise the
+    /// client's timeout.
     fn startup_timeout(it, limit: Duration) { it.startup_timeout = Some(limit) }
 }
 
@@ -317,11 +319,11 @@ impl FollowConfig {
     ///
     /// If the start gets no acceptable version from the server, it uses the one in the
     /// [`cache`](Self::cache). Without that, it uses the [`default`](Self::default), but only if
-    /// the key has no current version or the cluster does not serve.
+    /// the key has no current version. In an outage, the file must say that.
     ///
     /// # Errors
     /// If neither applies. [`Error::Invalid`] names a refused version, and the command that
-    /// withdraws it. Other errors are those of the read, such as a refused login.
+    /// withdraws it. Other errors are those of the read, such as an outage or a refused login.
     pub async fn open<T, P>(self, parse: P) -> Result<Follower<T>, Error>
     where
         T: Send + Sync + 'static,
@@ -329,8 +331,9 @@ impl FollowConfig {
     {
         let Self { client, request, cache, last_known, default, startup_timeout, rechecks } = self;
         let stored = cache.as_deref().and_then(|file| load(file, &request.key));
-        let stored =
-            stored.or(last_known.map(|content| ConfigVersion { content, ..Default::default() }));
+        let had_no_version = stored.as_ref().is_some_and(|stored| stored.version == 0);
+        let last_known = last_known.map(|content| ConfigVersion { content, ..Default::default() });
+        let stored = stored.filter(|_| !had_no_version).or(last_known);
         let mut setting = Setting {
             client: client.clone(),
             request,
@@ -340,20 +343,15 @@ impl FollowConfig {
             accepted: None,
             rechecks,
             recheck: None,
+            has_no_version_in_file: had_no_version,
         };
 
-        let has_fallback = stored.is_some() || default.is_some();
-        let limit = startup_timeout.or(has_fallback.then_some(STARTUP_TIMEOUT));
-        let reading = setting.read(Reader::first(&client));
-        let reply = if let Some(limit) = limit {
-            let reason = format!("no response within {limit:?}");
-            timeout(limit, reading).await.unwrap_or(Err(Error::Unavailable { reason }))
-        } else {
-            reading.await
-        };
+        let has_fallback = stored.is_some() || (had_no_version && default.is_some());
+        let usual_limit = if has_fallback { STARTUP_TIMEOUT } else { client.timeout() };
+        let reply = setting.read_first(startup_timeout.unwrap_or(usual_limit)).await;
 
         let state = setting.start(reply, stored, default).await?;
-        Ok(follow(&client, setting, state))
+        Ok(follow(&client, Watched::new(setting), state))
     }
 }
 
@@ -385,9 +383,29 @@ struct Setting<T> {
     rechecks: bool,
     /// When to parse a refused version again, and the pause before that.
     recheck: Option<(Instant, Duration)>,
+    has_no_version_in_file: bool,
 }
 
 impl<T: Send + Sync + 'static> Setting<T> {
+    /// Reads the key, with retries in an outage.
+    async fn read_first(&self, limit: Duration) -> Result<Published, Error> {
+        let mut last_error = Error::Unavailable { reason: format!("no response within {limit:?}") };
+        let reading = async {
+            loop {
+                last_error = match self.read(Reader::first(&self.client)).await {
+                    Err(error) if self.client.is_outage(&error) => error,
+                    reply => return reply,
+                };
+
+                // Replicas that were refused together must not return together.
+                sleep(Duration::from_millis(50 + u64::from(jitter()))).await;
+            }
+        };
+
+        let reply = timeout(limit, reading).await;
+        reply.unwrap_or(Err(last_error))
+    }
+
     /// Chooses the first value: the server's version, the stored one or the default.
     async fn start(
         &mut self,
@@ -411,8 +429,8 @@ impl<T: Send + Sync + 'static> Setting<T> {
             Err(error) => error.clone(),
         };
         let is_missing = matches!(reply, Ok(Published::Nothing));
-        let is_down = is_outage(&cause) && !self.client.has_certificate_problem();
-        let may_use_default = is_missing || is_down;
+        let was_missing = self.has_no_version_in_file && self.client.is_outage(&cause);
+        let may_use_default = is_missing || was_missing;
 
         let (mut state, fallback) = match (self.restore(stored).await, default) {
             (Some(state), _) => (state, "its last known value"),
@@ -424,6 +442,9 @@ impl<T: Send + Sync + 'static> Setting<T> {
             }
             (None, _) => return Err(cause),
         };
+        if is_missing && self.accepted.is_none() {
+            self.store_no_version().await;
+        }
 
         if reply.is_err() {
             tracing::error!(
@@ -455,6 +476,8 @@ impl<T: Send + Sync + 'static> Setting<T> {
     /// Parses a version. It is stored before it is used, so a restart never goes back to an older
     /// one.
     async fn accept(&mut self, version: &ConfigVersion) -> Result<T, Error> {
+        self.forget_no_version().await;
+
         let parsed = self.parse(version.content.clone()).await;
         let previous = self.recheck.take();
         if parsed.is_err() && self.rechecks {
@@ -464,13 +487,47 @@ impl<T: Send + Sync + 'static> Setting<T> {
         }
         let value = parsed.map_err(|reason| self.refusal(version, &reason))?;
 
-        if let Some(file) = self.cache.clone() {
-            let version = version.clone();
-            // This fails only if the runtime is shutting down.
-            let _ = spawn_blocking(move || store(&file, &version)).await;
-        }
+        let stored = version.clone();
+        self.change_file(move |file| write(file, &stored)).await;
         self.accepted = Some(version.clone());
         Ok(value)
+    }
+
+    /// Records that the key has no version, unless the file has a value.
+    async fn store_no_version(&mut self) {
+        let none = ConfigVersion { key: self.request.key.clone(), ..Default::default() };
+        self.has_no_version_in_file = true;
+        self.change_file(move |file| {
+            load(file, &none.key).map_or_else(|| write(file, &none), |_| Ok(()))
+        })
+        .await;
+    }
+
+    /// Removes the file if it says that the key has no version. That is wrong even if the program
+    /// refuses the version.
+    async fn forget_no_version(&mut self) {
+        if !std::mem::take(&mut self.has_no_version_in_file) {
+            return;
+        }
+
+        let key = self.request.key.clone();
+        let remove = move |file: &Path| match load(file, &key) {
+            Some(stored) if stored.version == 0 => fs::remove_file(file),
+            _ => Ok(()),
+        };
+        self.change_file(remove).await;
+    }
+
+    async fn change_file(&self, change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static) {
+        let Some(file) = self.cache.clone() else { return };
+        let changing = spawn_blocking(move || {
+            if let Err(error) = change(&file) {
+                tracing::warn!(file = %file.display(), %error, "could not store the last good value");
+            }
+        });
+
+        // This fails only if the runtime is shutting down.
+        let _ = changing.await;
     }
 
     async fn parse(&self, content: Bytes) -> Result<T, ParseError> {
@@ -534,7 +591,10 @@ impl<T: Send + Sync + 'static> Source for Setting<T> {
 
         let update = match (&published, &self.accepted) {
             (_, Some(accepted)) if published.is(accepted) => Update::Kept { refusal: None },
-            (Published::Nothing, None) => Update::Kept { refusal: None },
+            (Published::Nothing, None) => {
+                self.store_no_version().await;
+                Update::Kept { refusal: None }
+            }
             (Published::Nothing, Some(_)) => {
                 let key = &self.request.key;
                 tracing::error!("setting `{key}` was deleted. The program keeps its value");
@@ -567,12 +627,6 @@ fn missing_key(key: &str) -> Error {
 }
 
 // ---- The last good value on disk ----
-
-fn store(file: &Path, version: &ConfigVersion) {
-    if let Err(error) = write(file, version) {
-        tracing::warn!(file = %file.display(), %error, "could not store the last good value");
-    }
-}
 
 fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
     let mut text = format!("{MAGIC}\n{}\n{}\n{}\n", version.version, version.revision, version.key)

@@ -1,9 +1,7 @@
 //! Followers: local copies of a setting, a service's instances or an election's leader.
 //!
-//! One loop serves all three. It takes a position in the cluster's history, reads the value, and
-//! then makes short long polls for changes after that position. After each change, it reads the
-//! value again. After any failure, it begins again with a new position, so a restore cannot leave
-//! it behind.
+//! One loop serves all three. It reads the whole value, and then makes short long polls for
+//! changes. After any failure, it reads the whole value again, so a restore cannot leave it behind.
 //!
 //! A poll that is overdue shows that its member has gone silent, and the loop moves to the next
 //! one. Only if no member responds is the value stale.
@@ -22,10 +20,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::transport::client::Client;
 use crate::transport::clock::millis;
 use crate::transport::declare::either;
-use crate::transport::error::{Code, Error};
+use crate::transport::error::Error;
 
 /// How long the server holds a poll if nothing changes.
-const POLL_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const POLL_WAIT: Duration = Duration::from_secs(2);
 /// When a member counts as silent. It leaves time to get a change from another one within 5 s.
 const POLL_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// For how long reads must fail before the value is stale. An election or a restart takes less.
@@ -148,6 +146,28 @@ pub(crate) enum Update<T> {
 }
 
 /// Something that can be followed.
+pub(crate) trait Feed: Send + Sync + 'static {
+    type Value: Send + Sync + 'static;
+
+    /// What logs call it.
+    fn subject(&self) -> String;
+
+    /// Reads the whole value.
+    fn sync(
+        &mut self,
+        reader: Reader<'_>,
+        current: &Self::Value,
+    ) -> impl Future<Output = Result<Update<Self::Value>, Error>> + Send;
+
+    /// Waits for the changes since the last call, for at most [`POLL_WAIT`].
+    fn poll(
+        &mut self,
+        reader: Reader<'_>,
+        current: &Self::Value,
+    ) -> impl Future<Output = Result<Update<Self::Value>, Error>> + Send;
+}
+
+/// A small object, which its follower reads again after each change.
 pub(crate) trait Source: Send + Sync + 'static {
     type Value: Send + Sync + 'static;
     type Reply: Send;
@@ -175,7 +195,72 @@ pub(crate) trait Source: Send + Sync + 'static {
     ) -> impl Future<Output = Update<Self::Value>> + Send;
 }
 
-/// Makes the reads of a [`Source`].
+/// The feed of a [`Source`].
+pub(crate) struct Watched<S> {
+    source: S,
+    /// A position in the cluster's history from before the last read.
+    position: String,
+}
+
+impl<S: Source> Watched<S> {
+    pub(crate) fn new(source: S) -> Self {
+        Self { source, position: String::new() }
+    }
+
+    /// Moves the position on, and returns whether the object has changed. Without a position, the
+    /// server returns the current one at once.
+    async fn advance(&mut self, reader: Reader<'_>) -> Result<bool, Error> {
+        let request = v1::WatchPollRequest {
+            kind: S::KIND.to_owned(),
+            name: self.source.name().to_owned(),
+            wait_ms: Some(if self.position.is_empty() { 0 } else { millis(POLL_WAIT) }),
+            resume: self.position.clone(),
+            brief: true,
+            ..Default::default()
+        };
+        let reply = reader.read(request).await?;
+        self.position = reply.resume;
+        Ok(!reply.events.is_empty())
+    }
+
+    async fn refresh(
+        &mut self,
+        reader: Reader<'_>,
+        current: &S::Value,
+    ) -> Result<Update<S::Value>, Error> {
+        let reply = self.source.read(reader).await?;
+        Ok(self.source.update(reply, current).await)
+    }
+}
+
+impl<S: Source> Feed for Watched<S> {
+    type Value = S::Value;
+
+    fn subject(&self) -> String {
+        format!("{} `{}`", S::NOUN, self.source.name())
+    }
+
+    async fn sync(
+        &mut self,
+        reader: Reader<'_>,
+        current: &S::Value,
+    ) -> Result<Update<S::Value>, Error> {
+        self.position.clear();
+        self.advance(reader).await?;
+        self.refresh(reader, current).await
+    }
+
+    async fn poll(
+        &mut self,
+        reader: Reader<'_>,
+        current: &S::Value,
+    ) -> Result<Update<S::Value>, Error> {
+        let must_read = self.advance(reader).await? || self.source.is_due();
+        if must_read { self.refresh(reader, current).await } else { Ok(Update::Unchanged) }
+    }
+}
+
+/// Makes the reads of a [`Feed`].
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a> {
     client: &'a Client,
@@ -213,7 +298,7 @@ impl<'a> Reader<'a> {
         let mut pause = PAUSE_MIN;
         loop {
             match self.client.read_once(request.clone(), POLL_TIMEOUT).await {
-                Err(error) if is_outage(&error) && Instant::now() < until => {}
+                Err(error) if self.client.is_outage(&error) && Instant::now() < until => {}
                 response => return response,
             }
 
@@ -223,37 +308,37 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Follows `source` in the background, beginning with `state`.
-pub(crate) fn follow<S: Source>(
+/// Follows `feed` in the background, beginning with `state`.
+pub(crate) fn follow<F: Feed>(
     client: &Client,
-    source: S,
-    state: FollowerState<S::Value>,
-) -> Follower<S::Value> {
+    feed: F,
+    state: FollowerState<F::Value>,
+) -> Follower<F::Value> {
     let (sender, state) = watch::channel(state);
     let task =
-        FollowLoop { client: client.clone(), source, state: sender, mode: ReadMode::Following };
+        FollowLoop { client: client.clone(), feed, state: sender, mode: ReadMode::Following };
     let task = AbortOnDropHandle::new(tokio::spawn(task.run()));
     Follower { state, reported: 0, _task: Arc::new(task) }
 }
 
-struct FollowLoop<S: Source> {
+struct FollowLoop<F: Feed> {
     client: Client,
-    source: S,
-    state: watch::Sender<FollowerState<S::Value>>,
+    feed: F,
+    state: watch::Sender<FollowerState<F::Value>>,
     mode: ReadMode,
 }
 
-impl<S: Source> FollowLoop<S> {
+impl<F: Feed> FollowLoop<F> {
     async fn run(mut self) {
         let mut pause = Duration::ZERO;
         loop {
             match self.sync().await {
-                Ok(position) => {
+                Ok(()) => {
                     self.report_success();
 
                     // Polls that fail at once, as behind some proxies, must not become a busy loop.
                     let began = Instant::now();
-                    self.follow_changes(position).await;
+                    while self.poll().await.is_ok() {}
                     if began.elapsed() >= POLL_WAIT {
                         pause = Duration::ZERO;
                     }
@@ -268,49 +353,27 @@ impl<S: Source> FollowLoop<S> {
         }
     }
 
-    /// Reads the value, and returns a position from before that read.
-    async fn sync(&mut self) -> Result<String, Error> {
-        let position = self.reader().read(self.poll_request(String::new())).await?.resume;
-        self.refresh().await?;
-
-        self.mode = ReadMode::Following;
-        Ok(position)
-    }
-
-    /// Applies the changes after `position`, until a call fails.
-    async fn follow_changes(&mut self, mut position: String) {
-        loop {
-            let Ok(reply) = self.reader().read(self.poll_request(position)).await else { return };
-
-            let must_read = !reply.events.is_empty() || self.source.is_due();
-            if must_read && self.refresh().await.is_err() {
-                return;
-            }
-            position = reply.resume;
-        }
-    }
-
-    fn reader(&self) -> Reader<'_> {
-        Reader { client: &self.client, mode: self.mode }
-    }
-
-    /// A poll without a position returns the current one at once.
-    fn poll_request(&self, position: String) -> v1::WatchPollRequest {
-        v1::WatchPollRequest {
-            kind: S::KIND.to_owned(),
-            name: self.source.name().to_owned(),
-            wait_ms: Some(if position.is_empty() { 0 } else { millis(POLL_WAIT) }),
-            resume: position,
-            brief: true,
-            ..Default::default()
-        }
-    }
-
-    async fn refresh(&mut self) -> Result<(), Error> {
-        let reply = self.source.read(self.reader()).await?;
-
+    async fn sync(&mut self) -> Result<(), Error> {
         let current = Arc::clone(&self.state.borrow().value);
-        match self.source.update(reply, &current).await {
+        let reader = Reader { client: &self.client, mode: self.mode };
+        let update = self.feed.sync(reader, &current).await?;
+
+        self.apply(update);
+        self.mode = ReadMode::Following;
+        Ok(())
+    }
+
+    async fn poll(&mut self) -> Result<(), Error> {
+        let current = Arc::clone(&self.state.borrow().value);
+        let reader = Reader { client: &self.client, mode: self.mode };
+        let update = self.feed.poll(reader, &current).await?;
+
+        self.apply(update);
+        Ok(())
+    }
+
+    fn apply(&self, update: Update<F::Value>) {
+        match update {
             Update::Unchanged => {}
             Update::Kept { refusal } => self.state.send_modify(|state| state.refusal = refusal),
             Update::Changed { value, version } => self.state.send_modify(|state| {
@@ -320,18 +383,16 @@ impl<S: Source> FollowLoop<S> {
                 state.refusal = None;
             }),
         }
-        Ok(())
     }
 
     /// Marks the value as stale. Warns once for each kind of reason.
     fn report_failure(&self, error: Error) {
-        let kind = |error: &Error| (!is_outage(error)).then(|| error.kind_name());
+        let kind = |error: &Error| (!self.client.is_outage(error)).then(|| error.kind_name());
         let previous = self.state.borrow().failure.as_ref().map(kind);
         if previous != Some(kind(&error)) {
             tracing::warn!(
-                "cannot follow {} `{}`: {error}. The last value stays, and the client keeps trying",
-                S::NOUN,
-                self.source.name()
+                "cannot follow {}: {error}. The last value stays, and the client keeps trying",
+                self.feed.subject()
             );
         }
         self.state.send_modify(|state| state.failure = Some(error));
@@ -340,14 +401,9 @@ impl<S: Source> FollowLoop<S> {
     fn report_success(&self) {
         let has_recovered = self.state.send_if_modified(|state| state.failure.take().is_some());
         if has_recovered {
-            tracing::info!("can follow {} `{}` again", S::NOUN, self.source.name());
+            tracing::info!("can follow {} again", self.feed.subject());
         }
     }
-}
-
-/// Whether the cluster does not serve, as opposed to refusing this client or this call.
-pub(crate) fn is_outage(error: &Error) -> bool {
-    error.retryable() || matches!(error.code(), Some(Code::NoQuorum | Code::RateLimited))
 }
 
 // ---- Leaders ----
@@ -387,7 +443,7 @@ impl Client {
         let leader = election.read(Reader::first(self)).await?;
 
         let token = token_of(leader.as_ref());
-        Ok(follow(self, election, FollowerState::new(leader, token)))
+        Ok(follow(self, Watched::new(election), FollowerState::new(leader, token)))
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Each call is a builder that runs when it is awaited. Reads are linearizable, unless `stale` is
 //! set. A change with [`LockProof`]s happens only if all of these locks are held under these
-//! tokens. The check and the change are one step.
+//! tokens. The check and the change are one step. In the work of a lock, its
+//! [`Fence`](crate::Fence) adds the proof.
 
 use std::time::Duration;
 
@@ -241,7 +242,7 @@ setters! { impl Put<'_>;
 
 impl Put<'_> {
     async fn run(self) -> Result<PutReply, Error> {
-        self.client.change(self.request).await.map(PutReply::from)
+        self.client.change_fenced(self.request).await.map(PutReply::from)
     }
 }
 
@@ -297,7 +298,7 @@ setters! { impl Delete<'_>;
 
 impl Delete<'_> {
     async fn run(self) -> Result<DeleteReply, Error> {
-        self.client.change(self.request).await.map(DeleteReply::from)
+        self.client.change_fenced(self.request).await.map(DeleteReply::from)
     }
 }
 

@@ -7,5 +7,6 @@ pub(crate) mod follower;
 pub(crate) mod kv;
 pub(crate) mod registry;
 pub(crate) mod reservation;
+pub(crate) mod service_feed;
 pub(crate) mod txn;
 pub(crate) mod watch;

@@ -3,7 +3,8 @@
 //!
 //! A registration is kept alive by heartbeats, which are sent every third of the TTL. If an
 //! operator removes it, it is created again. If another process replaces it, it stands by, and
-//! returns when that process has ended, as after a failed deployment.
+//! returns when that process has ended, as after a failed deployment. If this process registers
+//! the instance again, the earlier registration ends for good.
 //!
 //! An instance that is passing may still fail. So callers need timeouts, and another instance to
 //! try.
@@ -11,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -19,13 +20,13 @@ use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1::{self, Health};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::session::Session;
-use crate::primitives::follower::{
-    Follower, FollowerState, ReadMode, Reader, Source, Update, follow, is_outage,
-};
-use crate::transport::client::{Client, RETRY_MAX, hides_earlier_tries};
+use crate::primitives::follower::{Follower, FollowerState, Reader, follow};
+use crate::primitives::service_feed::ServiceFeed;
+use crate::transport::client::{Client, NameScope, RETRY_MAX, hides_earlier_tries};
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::commands::command_line;
 use crate::transport::declare::{FromWire, awaitable, mirror, setters};
@@ -41,9 +42,11 @@ const CHECK_EVERY: Duration = Duration::from_secs(30);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The server's limit for the reason of an instance's health.
 const REASON_BYTES_MAX: usize = 512;
-/// How long after an outage a follower waits for instances to return, and how often it looks.
-const RETURN_WAIT: Duration = Duration::from_secs(5);
-const RETURN_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This process's newest registration of each instance, by scope, service and instance.
+static NEWEST: Mutex<BTreeMap<InstanceKey, Weak<RegistrationCore>>> = Mutex::new(BTreeMap::new());
+
+type InstanceKey = (NameScope, String, String);
 
 /// How the service checks the health of an instance. The members of the cluster connect to the
 /// registered address.
@@ -207,7 +210,7 @@ impl ServiceInstances {
     }
 
     /// Whether both have the same instances, apart from their revisions.
-    fn is_like(&self, other: &Self) -> bool {
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
         let comparable = |one: &ServiceInstance| ServiceInstance { revision: 0, ..one.clone() };
         let others = other.instances.iter().map(comparable);
         self.guarded == other.guarded && self.instances.iter().map(comparable).eq(others)
@@ -265,7 +268,8 @@ impl Registry {
     /// registration.
     ///
     /// Each id belongs to one machine. If another machine has registered it and is alive, this
-    /// fails with [`Code::Held`], and the error names that machine.
+    /// fails with [`Code::Held`], and the error names that machine. If this process has registered
+    /// it, that earlier [`Registration`] ends: its `deregister` and its drop do nothing.
     #[must_use = "nothing is registered before .await"]
     pub fn register(
         &self,
@@ -300,7 +304,8 @@ impl Registry {
     }
 
     /// Follows the instances of a service. By default, only instances that accept callers. Fails if
-    /// the first read does.
+    /// the first read does. For 5 s after a longer outage, instances that the server lacks stay in
+    /// the list, because they may only have missed their heartbeats.
     #[must_use = "nothing is followed before .await"]
     pub fn follow(&self, service: impl Into<String>) -> FollowInstances<'_> {
         let request = v1::ServiceGetRequest { service: service.into(), ..Default::default() };
@@ -378,10 +383,14 @@ impl RegisterInstance<'_> {
             pending_request: Mutex::new(None),
             ttl,
             last_heartbeat: watch::Sender::new(sent),
+            revision: reply.header.as_ref().map_or(0, |header| header.revision),
+            superseded: CancellationToken::new(),
         });
+        core.supersede_earlier();
         core.report_drain(reply.health());
 
-        let heartbeat_task = Some(spawn_keep_alive(&core, keep_alive(core.clone())));
+        let keeping = core.superseded.clone().run_until_cancelled_owned(keep_alive(core.clone()));
+        let heartbeat_task = Some(spawn_keep_alive(&core, keeping.map(drop)));
         Ok(Registration { core, heartbeat_task, leave_on_drop: AtomicBool::new(false) })
     }
 }
@@ -414,6 +423,10 @@ struct RegistrationCore {
     ttl: Option<Duration>,
     /// When the last accepted heartbeat was sent.
     last_heartbeat: watch::Sender<BootTime>,
+    /// The revision of the first registration.
+    revision: u64,
+    /// Cancelled when this process has registered the instance again.
+    superseded: CancellationToken,
 }
 
 impl fmt::Debug for Registration {
@@ -452,7 +465,8 @@ impl Registration {
     ///
     /// # Errors
     /// [`Error::Invalid`] unless the health is passing, warning or critical, and the registration
-    /// has a TTL. [`Error::Refused`] if the client may not send the heartbeat.
+    /// has a TTL and is this process's newest one. [`Error::Refused`] if the client may not send
+    /// the heartbeat.
     pub async fn set_health(&self, health: Health, reason: impl Into<String>) -> Result<(), Error> {
         if ![Health::Passing, Health::Warning, Health::Critical].contains(&health) {
             return Err(Error::Invalid("health must be passing, warning or critical".to_owned()));
@@ -460,6 +474,10 @@ impl Registration {
         if self.core.ttl.is_none() {
             let reason = "only an instance with a TTL check can report its own health";
             return Err(Error::Invalid(reason.to_owned()));
+        }
+        if self.core.superseded.is_cancelled() {
+            let reason = format!("{} was registered again: use the new registration", self.core);
+            return Err(Error::Invalid(reason));
         }
 
         let mut reason = reason.into();
@@ -470,7 +488,7 @@ impl Registration {
 
         // The registration's own task handles an outage, a removal and a replacement.
         match self.core.heartbeat().await {
-            Err(error) if is_outage(&error) => Ok(()),
+            Err(error) if self.core.client.is_outage(&error) => Ok(()),
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Fenced)) => Ok(()),
             result => result.map(drop),
         }
@@ -510,6 +528,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.heartbeat_task = None;
+        self.core.forget();
         if self.leave_on_drop.load(Ordering::Relaxed) {
             return;
         }
@@ -523,6 +542,31 @@ impl Drop for Registration {
 }
 
 impl RegistrationCore {
+    fn key(&self) -> InstanceKey {
+        (self.client.name_scope(), self.request.service.clone(), self.request.instance.clone())
+    }
+
+    /// Ends this process's earlier registration of the instance. Two responses may arrive in any
+    /// order, so the revisions decide which one is earlier.
+    fn supersede_earlier(self: &Arc<Self>) {
+        let mut newest = NEWEST.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = newest.entry(self.key()).or_default();
+
+        match entry.upgrade() {
+            Some(other) if other.revision > self.revision => return self.superseded.cancel(),
+            Some(other) => other.superseded.cancel(),
+            None => {}
+        }
+        *entry = Arc::downgrade(self);
+    }
+
+    fn forget(&self) {
+        let mut newest = NEWEST.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.superseded.is_cancelled() {
+            newest.remove(&self.key());
+        }
+    }
+
     /// The service, the instance and its token.
     fn identity(&self) -> (String, String, Option<u64>) {
         (self.request.service.clone(), self.request.instance.clone(), Some(*self.token.borrow()))
@@ -705,6 +749,10 @@ impl RegistrationCore {
     }
 
     async fn deregister(&self) -> Result<(), Error> {
+        if self.superseded.is_cancelled() {
+            return Ok(());
+        }
+
         match self.resolve_pending().await {
             Ok(false) => return Ok(()),
             Err(error) if error.code().is_none() => return Err(error),
@@ -831,57 +879,15 @@ filters!(FollowInstances);
 
 impl FollowInstances<'_> {
     async fn run(self) -> Result<Follower<ServiceInstances>, Error> {
-        let mut service = Service { request: self.request, has_instances: false };
-        let first = service.read(Reader::first(self.client)).await?;
-        service.has_instances = !first.instances.is_empty();
+        let first = Reader::first(self.client).read(self.request.clone()).await?;
+        let (feed, first) = ServiceFeed::start(self.request, first, BootTime::now());
 
         let index = first.index;
-        Ok(follow(self.client, service, FollowerState::new(first, index)))
+        Ok(follow(self.client, feed, FollowerState::new(first, index)))
     }
 }
 
 awaitable!(FollowInstances<'a> => Result<Follower<ServiceInstances>, Error>);
-
-/// The source of a service's follower.
-struct Service {
-    request: v1::ServiceGetRequest,
-    has_instances: bool,
-}
-
-impl Source for Service {
-    type Value = ServiceInstances;
-    type Reply = ServiceInstances;
-
-    const KIND: &'static str = "service-index";
-    const NOUN: &'static str = "service";
-
-    fn name(&self) -> &str {
-        &self.request.service
-    }
-
-    async fn read(&self, reader: Reader<'_>) -> Result<ServiceInstances, Error> {
-        let mut reply = reader.read(self.request.clone()).await?;
-
-        // If the network was down, all instances have missed their heartbeats, and are about to
-        // return. Until then, the old list is better than an empty one.
-        if reader.mode == ReadMode::Recovering && self.has_instances {
-            let until = Instant::now() + RETURN_WAIT;
-            while reply.instances.is_empty() && Instant::now() < until {
-                sleep(RETURN_INTERVAL).await;
-                reply = reader.read(self.request.clone()).await?;
-            }
-        }
-        Ok(reply.into())
-    }
-
-    async fn update(&mut self, found: Self::Reply, current: &Self::Value) -> Update<Self::Value> {
-        self.has_instances = !found.instances.is_empty();
-        if found.is_like(current) {
-            return Update::Unchanged;
-        }
-        Update::Changed { version: found.index, value: found }
-    }
-}
 
 #[cfg(test)]
 mod tests {

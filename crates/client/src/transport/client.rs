@@ -40,7 +40,7 @@ use crate::transport::declare::setters;
 use crate::transport::dns::HostName;
 use crate::transport::error::{Code, Error, Outcome, Problem, read_error};
 use crate::transport::grpc::{self, AuthToken};
-use crate::transport::outage::Outage;
+use crate::transport::outage::{self, Outage};
 use crate::transport::pipeline::{
     Call, CallResponse, InProcess, Pipeline, SendError, wrong_cluster,
 };
@@ -221,6 +221,22 @@ struct ClientInner {
     for_renewal_thread: Mutex<Option<(Option<String>, Client)>>,
     /// Whether a release has got no response while the runtime was shutting down.
     has_failed_at_shutdown: AtomicBool,
+}
+
+/// The cluster and the namespace in which a client's names are valid.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NameScope {
+    /// Zero while it is unknown.
+    cluster: u64,
+    namespace: String,
+}
+
+impl NameScope {
+    /// Whether a client of `other` may use the names of this scope.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        let is_unknown = self.cluster == 0 || other.cluster == 0;
+        self.namespace == other.namespace && (is_unknown || self.cluster == other.cluster)
+    }
 }
 
 /// An endpoint, with a lazily connected channel for calls that do not use the shared pipeline
@@ -914,7 +930,10 @@ impl Client {
 
     async fn by_path<Q: Method>(&self, plan: CallPlan, body: Vec<u8>) -> Result<Q::Reply, Error> {
         let client = self.for_this_thread();
-        let response = Q::Reply::from_bytes(client.call(plan, Q::PATH, body.into()).await?)?;
+        let response = client.call(plan, Q::PATH, body.into()).await;
+        client.note_call(response.as_ref().err());
+
+        let response = Q::Reply::from_bytes(response?)?;
         client.report_response(&response);
         Ok(response)
     }
@@ -970,7 +989,10 @@ impl Client {
     pub(crate) async fn read_quietly<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
         let wait = requested_wait(&request);
         let request = Bytes::from(self.with_namespace(request).to_bytes());
-        self.first_response(wait, |channel| self.read_member::<Q>(channel, request.clone())).await
+        let read = |channel| self.read_member::<Q>(channel, request.clone());
+        let response = self.first_response(wait, read).await;
+        self.note_call(response.as_ref().err());
+        response
     }
 
     /// Reads once from the member that has responded last. If it fails to respond within `limit`,
@@ -1034,9 +1056,23 @@ impl Client {
         self.while_unavailable(until, probe).await
     }
 
-    /// Whether the last TLS handshake with a member has failed because of a certificate.
-    pub(crate) fn has_certificate_problem(&self) -> bool {
-        self.inner.members.iter().any(|member| member.remote.has_certificate_problem())
+    /// Whether this error of a call shows that the cluster does not serve at the moment: it is
+    /// unreachable, has no majority or no record store, or limits the rate. A refused certificate is
+    /// not an outage.
+    #[must_use]
+    pub fn is_outage(&self, error: &Error) -> bool {
+        let mut remotes = self.inner.members.iter().map(|member| &member.remote);
+        outage::is_outage(error, remotes.any(Remote::has_certificate_problem))
+    }
+
+    /// Reports the end of a call to the work that has made it.
+    pub(crate) fn note_call(&self, error: Option<&Error>) {
+        outage::note_call(error.is_some_and(|error| self.is_outage(error)));
+    }
+
+    pub(crate) fn name_scope(&self) -> NameScope {
+        let namespace = if self.namespace().is_empty() { "default" } else { self.namespace() };
+        NameScope { cluster: self.inner.pipeline.cluster(), namespace: namespace.to_owned() }
     }
 
     /// Reads from one member, which must belong to this client's cluster.

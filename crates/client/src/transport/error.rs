@@ -372,6 +372,8 @@ codes! {
     NoQuorum = "NO_QUORUM",
     /// The call needs the record store, which cannot be used now: retry later.
     StoreUnavailable = "STORE_UNAVAILABLE",
+    /// The member has not finished the call in time.
+    Timeout = "TIMEOUT",
     /// The login is missing or not valid.
     Unauthenticated = "UNAUTHENTICATED",
     /// The caller does not have the permission.

@@ -1,12 +1,55 @@
-//! Detects outages, so that programs can show their users why nothing is happening.
+//! What counts as an outage, and whether one is going on, so that programs can show their users
+//! why nothing is happening.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::transport::error::{Code, Error};
+
 /// How long an outage must last to be reported, so that a restart or an election goes unreported.
 const REPORTED_AFTER: Duration = Duration::from_secs(1);
+
+/// Whether the cluster does not serve at the moment, as opposed to refusing this client or this
+/// call. All clients agree on that: see `tests/conformance/outages.json`.
+pub(crate) fn is_outage(error: &Error, has_certificate_problem: bool) -> bool {
+    match error {
+        Error::Unavailable { .. } => !has_certificate_problem,
+        Error::Unknown { .. } | Error::NotApplied { .. } => true,
+        Error::Refused(problem) => matches!(
+            problem.code,
+            Code::NoQuorum | Code::RateLimited | Code::StoreUnavailable | Code::Timeout
+        ),
+        Error::Lost(_) | Error::AttemptEnded | Error::Invalid(_) | Error::Protocol(_) => false,
+    }
+}
+
+/// How the last call of some work has ended. The work's own error type may hide its cause.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastCall(Arc<AtomicBool>);
+
+impl LastCall {
+    pub(crate) fn has_met_outage(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+tokio::task_local! {
+    static OBSERVERS: Vec<LastCall>;
+}
+
+/// Runs `work`, and reports the end of each of its calls to the observers.
+pub(crate) async fn observe<F: Future>(observers: Vec<LastCall>, work: F) -> F::Output {
+    OBSERVERS.scope(observers, work).await
+}
+
+pub(crate) fn note_call(has_met_outage: bool) {
+    let _ = OBSERVERS.try_with(|observers| {
+        observers.iter().for_each(|last| last.0.store(has_met_outage, Ordering::Relaxed));
+    });
+}
 
 /// The callback of [`crate::ClientOptions::on_outage`]. It is called with the reason when an outage
 /// begins, and with `None` when it is over.
@@ -76,10 +119,45 @@ impl Outage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use crate::transport::error::{LostReason, Problem};
+    use std::sync::atomic::AtomicUsize;
 
     static BEGAN: AtomicUsize = AtomicUsize::new(0);
     static ENDED: AtomicUsize = AtomicUsize::new(0);
+
+    #[test]
+    fn outages_are_those_of_the_shared_table() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/conformance/outages.json");
+        let table: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+
+        for row in table["errors"].as_array().unwrap() {
+            let kind = row["kind"].as_str().unwrap();
+            let error = match kind {
+                "unavailable" | "certificate" => Error::Unavailable { reason: String::new() },
+                "unknown" => Error::Unknown { request: "put", reason: String::new() },
+                "lost" => Error::Lost(LostReason::TakenAway),
+                "invalid" => Error::Invalid(String::new()),
+                // The type of the argument excludes errors of other libraries.
+                "foreign" => continue,
+                other => panic!("unknown kind {other}"),
+            };
+            assert_eq!(row["outage"], is_outage(&error, kind == "certificate"), "{kind}");
+        }
+
+        for (list, expected) in [("outage", true), ("other", false)] {
+            for name in table["refusals"][list].as_array().unwrap() {
+                let code = Code::from_name(name.as_str().unwrap());
+                let problem = Problem { code, retryable: !expected, ..Problem::default() };
+                assert_ne!(code, Code::Other, "{name}");
+                assert_eq!(
+                    is_outage(&Error::Refused(Box::new(problem)), false),
+                    expected,
+                    "{name}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn the_start_and_end_of_an_outage_are_each_reported_once() {

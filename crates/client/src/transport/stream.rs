@@ -245,11 +245,8 @@ fn check_permanent(status: &tonic::Status) -> Result<(), Error> {
         Error::Refused(problem) if problem.code == Code::Compacted => {
             Err(problem.lowest_revision.map_or_else(|| Error::Refused(problem), compacted_error))
         }
-        // Retry these codes even if they are not marked as retryable, because a proxy may omit the
-        // flag.
-        Error::Refused(problem) if matches!(problem.code, Code::NoQuorum | Code::RateLimited) => {
-            Ok(())
-        }
+        // A proxy may omit the flag `retryable`.
+        error if crate::transport::outage::is_outage(&error, false) => Ok(()),
         Error::Refused(problem) if !problem.retryable => Err(Error::Refused(problem)),
         _ if status.code() == tonic::Code::Unimplemented => Err(read_error(status)),
         _ => Ok(()),

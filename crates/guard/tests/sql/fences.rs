@@ -23,6 +23,8 @@ tests! {
     rows_have_tokens_and_versions_of_their_own: postgres mysql sqlite;
     violations_are_counted_before_they_are_refused: postgres mysql sqlite;
     the_highest_token_is_never_lowered_or_deleted: postgres sqlite;
+    the_reset_of_the_guide_admits_the_current_leader_only: postgres;
+    the_script_of_the_guide_is_safe_in_a_shell_that_continues: sqlite;
     fences_without_a_transaction_never_go_back: postgres mysql sqlite;
     text_is_no_higher_than_a_number: sqlite;
     a_router_sends_the_guard_to_the_primary: postgres;
@@ -374,6 +376,52 @@ async fn the_highest_token_is_never_lowered_or_deleted<DB: TestDialect>() {
         'reports/nightly'",
     )
     .await;
+}
+
+/// The first code block of a guide that contains `text`, without its language.
+fn guide_block(guide: &str, text: &str) -> String {
+    let file = format!("{}/../../docs/guides/{guide}", env!("CARGO_MANIFEST_DIR"));
+    let page = std::fs::read_to_string(file).unwrap();
+    let block = page.split("```").skip(1).step_by(2).find(|block| block.contains(text)).unwrap();
+    block.split_once('\n').unwrap().1.to_owned()
+}
+
+async fn the_reset_of_the_guide_admits_the_current_leader_only<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let mut line = home.connect().await;
+    let reset = guide_block("leaders.md", "tenure_reset");
+    let error = line.try_run(&reset).await.unwrap_err();
+    assert!(error.contains("has no fence"), "{error}");
+
+    for foreign in ["900", "900, 7, 'other'"] {
+        line.run(&format!("select tenure_fence('pricing', {foreign})")).await;
+        line.try_run("select tenure_fence('pricing', 34)").await.unwrap_err();
+
+        line.run(&reset).await;
+
+        line.try_run("select tenure_fence('pricing', 33)").await.unwrap_err();
+        line.run("select tenure_fence('pricing', 34, 1)").await;
+    }
+}
+
+/// Without `-bail`, every version continues after an error. From 3.52 on, it does so within a line
+/// even with that flag.
+async fn the_script_of_the_guide_is_safe_in_a_shell_that_continues<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let mut line = home.connect().await;
+    line.run("create table report (day text, body text)").await;
+    line.run("insert into report values ('2026-01-31', 'old')").await;
+    let file = home.url.trim_start_matches("sqlite:").trim_end_matches("?mode=rwc");
+    let script = guide_block("guards.md", "sqlite3 -bail").replace("-bail shop.db", file);
+    let write = |token: &str| {
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &script.replace("...", token)]).env("TENURE_TOKEN", token);
+        shell.output().unwrap().status.success()
+    };
+
+    assert_eq!([write("34"), write("33")], [true, false]);
+
+    assert_eq!(line.query_column("select body from report").await, ["34"]);
 }
 
 /// New lock holders run the fence check outside a transaction, so the token's row is unlocked

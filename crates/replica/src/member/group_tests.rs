@@ -378,6 +378,35 @@ fn any_member_takes_requests() {
 }
 
 #[test]
+fn planned_transfers_do_not_renew_a_dead_session_and_spare_a_live_one() {
+    let mut group = Group::new(3);
+    let first = group.leader();
+    group.until("three are registered", |g| g.is_registered(3));
+    let (dead, live) = (SessionId(1), SessionId(2));
+    for id in [dead, live] {
+        let create = tenure_machine::SessionCreate {
+            api: tenure_machine::SessionApi::Native,
+            ..session(id.0, 6_000)
+        };
+        group.done(first, Txn::of(Op::SessionCreate(create)));
+    }
+
+    for round in 0..5 {
+        group.pass(1_500);
+        let old = group.leader();
+        assert!(round >= 3 || group.member(old).machine().session(dead).is_some(), "too early");
+
+        let new = group.member(old).transfer_leadership(None).unwrap().0;
+        group.until("the other leads", |g| g.member(new).is_leader());
+        let ticket = group.member(new).renew(live, 0);
+        assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Ok(_))));
+    }
+
+    let leader = group.leader();
+    assert!(group.member(leader).machine().session(dead).is_none());
+}
+
+#[test]
 fn without_a_majority_requests_fail_within_an_election_timeout() {
     let mut group = Group::new(3);
     let first = group.leader();

@@ -66,6 +66,8 @@ pub(super) struct LeaderState {
     member_change: u64,
     /// When this leader last let a member rejoin, or else when it became leader.
     rejoined_at: u64,
+    /// The target of a planned transfer that begins once the queued checkpoints are proposed.
+    pub(super) successor: Option<MemberId>,
 }
 
 impl LeaderState {
@@ -89,6 +91,7 @@ impl LeaderState {
             registered: BTreeMap::new(),
             member_change: 0,
             rejoined_at: clock.elapsed,
+            successor: None,
         }
     }
 

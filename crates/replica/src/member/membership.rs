@@ -39,7 +39,7 @@ use raft::ProgressState;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_proto::new_conf_change_single;
 use std::collections::BTreeSet;
-use tenure_machine::{ForkState, MemberId, MemberRecord, MemberRole, Op, Remover, Txn};
+use tenure_machine::{ForkState, MemberId, MemberRecord, MemberRole, Op, Remover, SessionApi, Txn};
 
 /// A learner has caught up when it is at most this many entries behind.
 const CAUGHT_UP_LAG_MAX: u64 = 256;
@@ -401,7 +401,27 @@ impl<D: Disk> Member<D> {
             .lead
             .as_ref()
             .and_then(|_| successor::choose(view!(self), TransferReason::Requested(to)));
-        best.inspect(|id| self.raft.transfer_to(*id)).ok_or(AdmissionError::NoQuorum)
+        let best = best.ok_or(AdmissionError::NoQuorum)?;
+
+        // Raft accepts no proposal during a transfer, so the checkpoints go first.
+        if !self.is_transferring_leadership() {
+            let is_native = |id| self.machine.session_api(id) == Some(SessionApi::Native);
+            let checkpoints = self.deadlines.before_transfer(self.clock.elapsed, is_native);
+            if checkpoints.is_empty() {
+                self.raft.transfer_to(best);
+                return Ok(best);
+            }
+            checkpoints.into_iter().for_each(|op| self.propose_soon(op));
+        }
+        self.lead.as_mut().expect("only a leader has a successor").successor = Some(best);
+        Ok(best)
+    }
+
+    /// Begins the transfer that has waited for this poll's proposals.
+    pub(super) fn begin_planned_transfer(&mut self) {
+        if let Some(to) = self.lead.as_mut().and_then(|lead| lead.successor.take()) {
+            self.raft.transfer_to(to);
+        }
     }
 
     /// Like [`Self::transfer_leadership`], but works on any member: a follower forwards the request
@@ -428,7 +448,8 @@ impl<D: Disk> Member<D> {
     }
 
     pub fn is_transferring_leadership(&self) -> bool {
-        self.lead.is_some() && self.raft.is_transferring_leadership()
+        let lead = self.lead.as_ref();
+        lead.is_some_and(|lead| lead.successor.is_some() || self.raft.is_transferring_leadership())
     }
 
     /// Transfers leadership to a voter that has more disk space, if the leader is short of it.

@@ -1001,6 +1001,7 @@ impl<D: Disk> Member<D> {
         self.register();
 
         self.propose()?;
+        self.begin_planned_transfer();
         self.run_consensus(out, send)?;
         self.compare_states(token.ticks > 0, send)?;
         self.complete_reads();

@@ -3,7 +3,8 @@
 //! Passwords are checked sequentially on a dedicated low-priority thread. A verified password is
 //! cached as a digest under a per-process key, so that basic authentication does not pay for bcrypt
 //! on every call. So is a wrong one, because after a password change, a whole fleet repeats the old
-//! password, and would otherwise fill the queue.
+//! password, and would otherwise fill the queue. Identical logins that arrive together, as after
+//! a restart, share one check.
 //!
 //! A caller that sends many passwords mainly delays itself, because connections are served round
 //! robin. Within each pass, user names with few failed attempts come first, then networks with few
@@ -32,6 +33,7 @@ use tokio::sync::oneshot;
 use super::AuthError;
 use crate::limits::fair_queue::FairQueue;
 use crate::limits::network;
+use crate::limits::single_flight::SingleFlight;
 use crate::lock;
 
 /// The maximum number of queued password checks: about ten seconds of work.
@@ -76,7 +78,9 @@ pub(crate) struct Passwords {
     /// the password.
     verified: Arc<Mutex<HashMap<Vec<u8>, u64>>>,
     /// The cache of wrong passwords: see [`Self::rejection_digest`].
-    rejected: Arc<Mutex<HashSet<Vec<u8>>>>,
+    rejected: Mutex<HashSet<Vec<u8>>>,
+    /// The unfinished checks, by a digest of name, hash and password.
+    checks: SingleFlight<Vec<u8>, bool>,
     key: hmac::Key,
 }
 
@@ -91,7 +95,8 @@ impl Passwords {
             waiting: Arc::default(),
             took: AtomicU64::new(0),
             verified: Arc::default(),
-            rejected: Arc::default(),
+            rejected: Mutex::default(),
+            checks: SingleFlight::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
         }
     }
@@ -138,22 +143,42 @@ impl Passwords {
 
         // Run bcrypt on the password thread. All unknown names count as one in its queue.
         let attempt = if is_user { attempt } else { LoginAttempt { name: NO_USER, ..attempt } };
-        let password = password.to_owned();
-        let cost = self.cost;
-        let digest = self.digest(name, &password);
-        let verified = self.verified.clone();
-        let rejected = self.rejected.clone();
-        let check = self.run(attempt, move || {
-            // After a start, many clients of one user log in at once. Only the first needs bcrypt.
-            if hash.is_some() && lock(&verified).get(&digest) == Some(&since) {
-                return (true, None);
-            }
-            if lock(&rejected).contains(&rejection) {
-                return (false, None);
-            }
+        let stored = hash.as_deref().unwrap_or("");
+        let check = self.checks.join(self.digest(name, &format!("{since} {stored} {password}")));
+        let right_entry = (self.digest(name, password), since);
 
+        let is_right = match check.run(self.verify(attempt, hash, password, right_entry)).await {
+            // Checks for unknown users are dropped from the queue first, so returning `Busy` would
+            // reveal that the user does not exist.
+            Err(AuthError::Busy) if !is_user => return Err(self.refuse_slowly().await),
+            result => result?,
+        };
+        if is_right {
+            return Ok(since);
+        }
+
+        let mut rejected = lock(&self.rejected);
+        if rejected.len() >= CACHED_MAX {
+            rejected.clear();
+        }
+        rejected.insert(rejection);
+        lock(&self.waiting).record_failure(attempt);
+        Err(AuthError::Password)
+    }
+
+    /// Runs bcrypt. For a right password, `right_entry` goes into the cache, even if the caller has
+    /// stopped waiting meanwhile.
+    async fn verify(
+        &self,
+        attempt: LoginAttempt<'_>,
+        hash: Option<Box<str>>,
+        password: &str,
+        (digest, since): (Vec<u8>, u64),
+    ) -> Result<bool, AuthError> {
+        let (spellings, cost, verified) = (spellings(password), self.cost, self.verified.clone());
+        let check = self.run(attempt, move || {
             let started = Instant::now();
-            let is_right = spellings(&password).iter().any(|password| match &hash {
+            let is_right = spellings.iter().any(|password| match &hash {
                 Some(hash) => bcrypt::verify(password, hash).unwrap_or(false),
                 // Hash anyway, so that an unknown user takes as long as an existing one.
                 None => {
@@ -162,37 +187,19 @@ impl Passwords {
                 }
             });
 
-            // Cache the digest, so that the next call with this password skips bcrypt.
             if is_right {
                 let mut verified = lock(&verified);
                 if verified.len() >= CACHED_MAX {
                     verified.clear();
                 }
                 verified.insert(digest, since);
-            } else {
-                let mut rejected = lock(&rejected);
-                if rejected.len() >= CACHED_MAX {
-                    rejected.clear();
-                }
-                rejected.insert(rejection);
             }
-            (is_right, Some(started.elapsed()))
+            (is_right, started.elapsed())
         });
 
-        let (is_right, duration) = match check.await {
-            // Checks for unknown users are dropped from the queue first, so returning `Busy` would
-            // reveal that the user does not exist.
-            Err(AuthError::Busy) if !is_user => return Err(self.refuse_slowly().await),
-            result => result?,
-        };
-        if let Some(duration) = duration {
-            self.took.store(duration.as_micros() as u64, Ordering::Relaxed);
-        }
-        if !is_right {
-            lock(&self.waiting).record_failure(attempt);
-            return Err(AuthError::Password);
-        }
-        Ok(since)
+        let (is_right, duration) = check.await?;
+        self.took.store(duration.as_micros() as u64, Ordering::Relaxed);
+        Ok(is_right)
     }
 
     /// Takes as long as a check, without its CPU time, so that the delay reveals nothing.
@@ -313,6 +320,8 @@ pub(super) fn read_basic(sent: &str) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     #[test]
@@ -343,6 +352,32 @@ mod tests {
         enqueue(&mut waiting, attempt(3, "bob"));
         waiting.queue.next().unwrap()();
         assert_eq!(*served.lock().unwrap(), ["eve", "bob", "bob"]);
+    }
+
+    #[tokio::test]
+    async fn identical_logins_share_one_check_however_many_they_are() {
+        let passwords = Passwords::new(4);
+        let password = passwords.hash("secret".to_owned(), [7; 16]).await.unwrap().into();
+        let user = User { password, no_password: false, roles: Vec::new(), since: 3 };
+        let log_in = |port: u16| {
+            let peer = Some(SocketAddr::from(([10, 0, port as u8, 1], port)));
+            let password = if port.is_multiple_of(2) { "secret" } else { "wrong" };
+            passwords.check(LoginAttempt { peer, name: "bob" }, Some(user.clone()), password)
+        };
+
+        // The password thread is busy until all logins have arrived.
+        let (resume, paused) = mpsc::channel();
+        let mut blocker = Box::pin(passwords.run(LoginAttempt::default(), move || paused.recv()));
+        assert!((&mut blocker).now_or_never().is_none());
+        let mut logins: Vec<_> = (0..1_000).map(|port| Box::pin(log_in(port))).collect();
+        for login in &mut logins {
+            assert!(tokio::task::unconstrained(login).now_or_never().is_none());
+        }
+        resume.send(()).unwrap();
+
+        for pair in futures_util::future::join_all(logins).await.chunks(2) {
+            assert!(matches!(pair, [Ok(3), Err(AuthError::Password)]), "{pair:?}");
+        }
     }
 
     #[tokio::test]

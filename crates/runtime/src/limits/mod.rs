@@ -10,6 +10,7 @@ pub mod recv_backlog;
 pub mod request_budget;
 pub mod send_backlog;
 pub mod shared;
+pub mod single_flight;
 pub mod watch_slots;
 
 use std::net::{IpAddr, Ipv6Addr};

@@ -18,7 +18,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::Context;
 use crate::limits::memory_budget::{
@@ -40,6 +40,8 @@ const QUEUES: usize = 64;
 static SHORT_LANE: Lane = Lane::new(Duration::from_millis(100));
 static LONG_LANE: Lane = Lane::new(Duration::from_secs(5));
 static BULK_LANE: Lane = Lane::new(Duration::from_secs(120));
+/// Large reads hold memory while they wait for a lane, so only a few may begin at once.
+static LARGE_READS: Turns = Turns::new(4);
 
 /// Why the work for a request was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -197,6 +199,11 @@ impl Context {
         BULK_LANE.run(&self.budget, self.queue(), work).await?.0?
     }
 
+    /// Waits until the caller may begin a read that holds much memory until it is computed.
+    pub async fn large_read_turn(&self) -> Result<Turn, LimitExceeded> {
+        LARGE_READS.take(self.queue()).await
+    }
+
     /// The caller's queue in a lane. For a caller without a user, it depends on the network.
     fn queue(&self) -> usize {
         let user = self.principal.name();
@@ -227,21 +234,44 @@ async fn compute<T: Send + 'static, E: Send + 'static>(
     .await
 }
 
+/// A few places, which the queues of users get round robin. Each queue has at most one.
+struct Turns {
+    places: Semaphore,
+    /// Only the first caller of each queue waits for a place.
+    queues: [Semaphore; QUEUES],
+}
+
+/// A place, which is free again when this is dropped.
+#[derive(Debug)]
+pub struct Turn {
+    _permits: [SemaphorePermit<'static>; 2],
+}
+
+impl Turns {
+    const fn new(places: usize) -> Self {
+        Self {
+            places: Semaphore::const_new(places),
+            queues: [const { Semaphore::const_new(1) }; QUEUES],
+        }
+    }
+
+    async fn take(&'static self, queue: usize) -> Result<Turn, LimitExceeded> {
+        let permits = async { [self.queues[queue].acquire().await, self.places.acquire().await] };
+        let permits =
+            tokio::time::timeout(QUEUE_TIMEOUT, permits).await.map_err(|_| LimitExceeded::Busy)?;
+        Ok(Turn { _permits: permits.map(|permit| permit.expect("no semaphore is ever closed")) })
+    }
+}
+
 /// Runs work with the same time limit, one at a time, on a blocking thread.
 struct Lane {
     time_max: Duration,
-    thread: Semaphore,
-    /// Only the first of each queue waits for the thread, so they are served round robin.
-    queues: [Semaphore; QUEUES],
+    thread: Turns,
 }
 
 impl Lane {
     const fn new(time_max: Duration) -> Self {
-        Self {
-            time_max,
-            thread: Semaphore::const_new(1),
-            queues: [const { Semaphore::const_new(1) }; QUEUES],
-        }
+        Self { time_max, thread: Turns::new(1) }
     }
 
     /// Runs `work` on the lane's thread, within the lane's time limit.
@@ -257,20 +287,12 @@ impl Lane {
     where
         W: FnMut(&mut RequestBudget) -> Result<T, E> + Send + 'static,
     {
-        // Only the first caller of each queue waits for the thread, so the queues take turns. The
-        // semaphores are never closed.
-        let permits = async {
-            let queue_permit = self.queues[queue].acquire().await;
-            let thread_permit = self.thread.acquire().await;
-            (queue_permit, thread_permit)
-        };
-        let permits =
-            tokio::time::timeout(QUEUE_TIMEOUT, permits).await.map_err(|_| LimitExceeded::Busy)?;
+        let turn = self.thread.take(queue).await?;
 
         let connection = connection.clone();
-        // The thread continues even if its caller is cancelled, so it must own the permits.
+        // The thread continues even if its caller is cancelled, so it must own the turn.
         let task = tokio::task::spawn_blocking(move || {
-            let _permits = permits;
+            let _turn = turn;
             let attempt = RequestBudget::new(&connection, self.time_max).run(&mut work);
             let unfinished = matches!(attempt, Err(LimitExceeded::Time(_))).then_some(work);
             (attempt, unfinished)
@@ -370,7 +392,7 @@ mod tests {
         static LANE: Lane = Lane::new(HOUR);
         let connection = ConnectionBudget::unlimited();
         let (served, order) = channel();
-        let busy = LANE.thread.acquire().await;
+        let busy = LANE.thread.places.acquire().await;
         let runs = [1, 1, 1, 2].map(|queue| {
             let served = served.clone();
             LANE.run(&connection, queue, move |_: &mut RequestBudget| served.send(queue))

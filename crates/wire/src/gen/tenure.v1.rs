@@ -6462,6 +6462,10 @@ pub struct ServiceGetRequest {
     /// INVALID with `stale`. Default: 0, which does not wait.
     #[prost(uint64, tag = "7")]
     pub wait_ms: u64,
+    /// Return only what has changed since `after`, if the server still knows that: see `partial`. Pass
+    /// the `header.revision` of the previous response as `after`, and keep the filters the same.
+    #[prost(bool, tag = "8")]
+    pub only_changes: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -6482,6 +6486,13 @@ pub struct ServiceGetReply {
     /// The percentage of failing instances above which the guard becomes active. 0: no guard.
     #[prost(uint32, tag = "5")]
     pub guard_percent: u32,
+    /// `instances` has only the new and the changed ones: keep the others, except for `removed`. If
+    /// this is false, `instances` is the complete list.
+    #[prost(bool, tag = "6")]
+    pub partial: bool,
+    /// With `partial`: the ids of changed instances that were removed, or do not match the filters.
+    #[prost(string, repeated, tag = "7")]
+    pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceInstance {

@@ -1,5 +1,6 @@
 //! Reads of services and their instances, and the list of instances to probe.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use tenure_wire::tenure::v1::{self, Health};
@@ -10,9 +11,10 @@ use crate::rules::reads::{QueryContext, Read};
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::state::Machine;
 use crate::tables::schema::{
-    CheckDeadline, Instance, ObjectKey, Service, instance_name, instance_parts,
+    CheckDeadline, Instance, Object, ObjectKey, Service, instance_name, instance_parts,
 };
 use crate::types::*;
+use crate::watched::WatchedValue;
 
 const WAIT_MAX_MS: u64 = 20_000;
 
@@ -37,11 +39,9 @@ impl Read for v1::ServiceGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceGetReply, RuleError> {
         check_get(self)?;
 
+        let Selection { wanted, removed } = view.machine.select_instances(view.namespace, self);
         let mut instances = Vec::new();
-        for (id, instance, is_kept) in view.machine.instances(view.namespace, &self.service) {
-            if !instance.is_wanted(self, is_kept) {
-                continue;
-            }
+        for (id, instance, is_kept) in wanted {
             let mut message = instance.to_message(id, is_kept);
             if let Some(output) = view.machine.failing_check_output(view.principal, instance) {
                 message.reason = format!("{}: {output}", message.reason);
@@ -55,6 +55,8 @@ impl Read for v1::ServiceGetRequest {
                 guarded,
                 guard_percent,
                 instances,
+                partial: removed.is_some(),
+                removed: removed.unwrap_or_default(),
                 ..Default::default()
             },
             // The service is unknown, so use the current revision as its index.
@@ -123,6 +125,14 @@ impl Instance {
     }
 }
 
+/// The instances in the response to a read.
+pub struct Selection<'a> {
+    /// The matching instances by id, and whether the mass-failure guard lists each as healthy.
+    pub wanted: Vec<(&'a str, &'a Instance, bool)>,
+    /// If `wanted` has only the changed instances: the ids of those that no longer match.
+    pub removed: Option<Vec<String>>,
+}
+
 /// An instance that a member probes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProbedInstance {
@@ -174,6 +184,75 @@ impl Machine {
             Some((instance_parts(key.name())?.1, instance, kept))
         })
         .collect()
+    }
+
+    /// The instances that a read returns: the changed ones if it asks for that and they are known,
+    /// and otherwise all.
+    pub fn select_instances(
+        &self,
+        namespace: NamespaceId,
+        request: &v1::ServiceGetRequest,
+    ) -> Selection<'_> {
+        let Some(changed) = self.changed_instances(namespace, request) else {
+            let mut wanted = self.instances(namespace, &request.service);
+            wanted.retain(|(_, instance, is_kept)| instance.is_wanted(request, *is_kept));
+            return Selection { wanted, removed: None };
+        };
+
+        let mut wanted = Vec::new();
+        let mut removed = Vec::new();
+        for key in changed {
+            let found =
+                self.objects.list::<Instance>(namespace, key.name(), Bound::Unbounded).next();
+            match found.filter(|(at, it)| **at == key && it.is_wanted(request, false)) {
+                Some((at, instance)) => {
+                    wanted.extend(instance_parts(at.name()).map(|(_, id)| (id, instance, false)));
+                }
+                None => removed.extend(instance_parts(key.name()).map(|(_, id)| id.to_owned())),
+            }
+        }
+        Selection { wanted, removed: Some(removed) }
+    }
+
+    /// The instances that have changed since the request's revision. `None` if the caller needs the
+    /// whole list.
+    fn changed_instances(
+        &self,
+        namespace: NamespaceId,
+        request: &v1::ServiceGetRequest,
+    ) -> Option<BTreeSet<ObjectKey>> {
+        let after = Revision(request.after);
+        // A revision from before a restore may belong to the history that was lost.
+        let is_known = (self.lost_period_end().max(Revision(1))..=self.revision()).contains(&after);
+        if !request.only_changes || !is_known {
+            return None;
+        }
+
+        let key = ObjectKey::of::<Service>(namespace, request.service.as_bytes());
+        let service = self.objects.get::<Service>(&key)?;
+        if service.index <= after {
+            return Some(BTreeSet::new());
+        }
+
+        // The guard adds and removes instances that have not changed.
+        let first = self.changes(&Span::one(key.native_key()), after.next(), 0).ok()?;
+        let earlier = first.changes.first()?.before.as_ref().and_then(WatchedValue::of);
+        let was_guarded = matches!(
+            earlier,
+            Some(WatchedValue::Object(Object::Service(it))) if it.guarded.is_some()
+        );
+        if was_guarded || service.guarded.is_some() {
+            return None;
+        }
+
+        // A NUL separates the names of service and instance.
+        let bound = |last: u8| {
+            let name = [request.service.as_bytes(), &[last]].concat();
+            ObjectKey::of::<Instance>(namespace, &name).native_key()
+        };
+        let span = Span { start: bound(0), end: Some(bound(1)) };
+        let changes = self.changes(&span, after.next(), usize::MAX).ok()?.changes;
+        Some(changes.iter().map(|change| ObjectKey::from_native(change.record.key())).collect())
     }
 
     pub fn instance(&self, namespace: NamespaceId, service: &str, id: &str) -> Option<&Instance> {
