@@ -75,7 +75,7 @@ func (s *instancesSource) sync(ctx context.Context, read readFunc) (reading[[]Se
 		return reading[[]ServiceInstance]{}, err
 	}
 
-	// An instance that is already missing gets no more time, or failing waits could keep it for ever.
+	// A missing instance gets no more time, or failing waits could keep it for ever.
 	if now := s.now(); now-s.lastResponse >= longOutage || len(reply.Instances) == 0 {
 		for id, instance := range s.listed {
 			s.kept[id] = keptInstance{instance, now + returnTime}

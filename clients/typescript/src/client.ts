@@ -336,9 +336,9 @@ export class Client {
    * Follows published settings. If a version is refused, the key is deleted or no server responds,
    * the program keeps its value, which is then stale. At the start, that is the value in `file`.
    *
-   * It starts with `default` only if nothing is published. In an outage, it tries until the client's
-   * timeout, and then needs `file` to know that. Without a value in `file`, it also throws for a
-   * refused version, login, certificate or permission, or an unknown namespace.
+   * It starts with `default` only if nothing is published. In an outage, it tries until the
+   * client's timeout, and then needs `file` to know that. Without a value in `file`, it also throws
+   * for a refused version, login, certificate or permission, or an unknown namespace.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   async settings<T = any>(name: string, ...rest: [options?: SettingsOptions<T>]): Promise<Settings<T>> {

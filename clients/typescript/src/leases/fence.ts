@@ -31,7 +31,7 @@ export function runFenced<T>(fence: Fence, block: () => T): T {
   return withContext({ fences: [...currentFences(), fence] }, block);
 }
 
-/** @internal Calls `send` with the conditions for the enclosing locks, except for the named ones. */
+/** @internal Calls `send` with a condition for each enclosing lock that is not named. */
 export function sendFenced<T>(
   calls: Calls,
   named: readonly unknown[],

@@ -96,7 +96,7 @@ export class ServiceSource implements Source<readonly ServiceInstance[]> {
   async sync(read: Read): Promise<boolean> {
     const response = await read<GetResponse>(GET, this.#request);
 
-    // An instance that is already missing gets no more time, or failing waits could keep it for ever.
+    // A missing instance gets no more time, or failing waits could keep it for ever.
     const now = this.#now();
     if (now - this.#lastResponse >= LONG_OUTAGE_MS || response.instances.length === 0) {
       for (const [id, entry] of this.#listed) this.#kept.set(id, { entry, until: now + RETURN_MS });
