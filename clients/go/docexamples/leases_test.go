@@ -17,7 +17,7 @@ func writeReport(ctx context.Context, client *tenure.Client, buildReport func(co
 	defer lock.Release(ctx)
 
 	report := buildReport(lock.Context())
-	_, err = client.Put(ctx, "report", report, tenure.RequireLock(lock)) // refused if the lock was lost
+	_, err = client.Put(lock.Context(), "report", report) // refused if the lock was lost
 	return err
 }
 
