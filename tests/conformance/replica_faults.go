@@ -12,7 +12,7 @@ import (
 
 // handoverPause is the time before each restart of kill-rolling. The dead leader has then missed a
 // renewal, and its TTL has not run out.
-const handoverPause = electionTTL * 3 / 4
+const handoverPause = electionTTL / 2
 
 var replicaFaults = []fleetFault[*service]{
 	{"force-release", (*service).forceReleases},

@@ -13,6 +13,7 @@ import tenure
 from conftest import Programs
 from pages import FRAMEWORKS, example
 from patience import LONG, SOON, until
+from test_locks import has_waiter
 
 APPLICATION = """
 import os, time
@@ -44,7 +45,9 @@ FLAGS = {
 
 
 @pytest.fixture(params=FLAGS)
-def gunicorn(request: Any, programs: Programs, name: str) -> Iterator[Tuple[Any, str]]:
+def gunicorn(
+    request: Any, programs: Programs, client: tenure.Client, name: str
+) -> Iterator[Tuple[Any, str]]:
     """Two workers, one of which leads. No ttl and no timeout ends during the test."""
     configuration = example(FRAMEWORKS, "def worker_exit").replace('"scheduler"', repr(name))
     configuration = configuration.replace('{"stop"', f'{{"ttl": {LONG}, "stop"')
@@ -58,6 +61,8 @@ def gunicorn(request: Any, programs: Programs, name: str) -> Iterator[Tuple[Any,
         urls = (re.search(r"http://127\.0\.0\.1:\d+", line) for line in server.stdout)
         url = next(found for found in urls if found)[0]
         until(lambda: programs.lines("events"), "the first term")
+        # gunicorn loses a signal that reaches a worker just after its fork.
+        until(lambda: has_waiter(client, name), "the second worker")
         yield server, url
     finally:
         (programs.directory / "may-respond").touch()
