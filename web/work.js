@@ -183,7 +183,7 @@ export const failure = (queue) => [
   queue.backoff > 0 && h("div", { class: "buttons" }, retryNow(queue.name)),
 ];
 
-/** A button that ends the backoff of one job, or of all of a queue. */
+/** Ends the backoff of one job, or of all of a queue. */
 const retryNow = (queue, id) =>
   button("Retry now", {
     title: `Retry ${id ? `job ${id}` : `the failed jobs of ${queue}`} now?`,
@@ -1030,7 +1030,6 @@ function cancelEffect(job, cleanupQueue) {
     : "No worker will get it.";
 }
 
-/** Cancelling a dead job starts its cleanup, or dismisses the job. */
 function canCancelDead(job, cleanupQueue) {
   if (listedState(job) !== "dead") return false;
   return job.cleanup ? ["done", "cancelled"].includes(job.cleanup.state) : Boolean(cleanupQueue) || neverExpires(job);

@@ -838,12 +838,12 @@ async fn a_read_is_retried_after_a_broken_connection() {
 }
 
 #[tokio::test]
-async fn config_starts_with_its_default_if_no_value_is_available() {
+async fn config_never_starts_with_its_default_in_an_outage() {
     let (address, _reserved) = unreachable();
     let client = Client::connect([address.to_string()]).await.unwrap();
     let settings = client.settings("limit").default("10").startup_timeout(Duration::ZERO);
-    let settings = settings.open(|content| Ok(content.to_vec())).await.unwrap();
-    assert_eq!((settings.get().as_slice(), settings.is_stale()), (b"10".as_slice(), true));
+    let error = settings.open(|content| Ok(content.to_vec())).await.unwrap_err();
+    assert!(client.is_outage(&error), "{error}");
 }
 
 /// A registration expires, and the response to the re-registration is lost. The retry uses the same

@@ -72,7 +72,10 @@ pub fn is_pem(file: &[u8]) -> bool {
 pub fn pem<T: PemObject>(file: &[u8]) -> Result<Vec<T>, String> {
     let text = decode_lossy(file);
     // Both DER and UTF-16 have bytes below a tab, and the parser would take them for a comment.
-    if text.contains(|character| character < '\t') {
+    // After a mark of UTF-16, a block in UTF-8 is decoded as other letters.
+    let is_utf16 = file.starts_with(b"\xff\xfe") || file.starts_with(b"\xfe\xff");
+    let hides_block = is_utf16 && String::from_utf8_lossy(file).contains("-----BEGIN ");
+    if hides_block || text.contains(|character| character < '\t') {
         return Err("a part of it is binary, or text in another encoding: convert each part to \
             PEM in UTF-8 before you join them"
             .to_owned());

@@ -80,9 +80,7 @@ fn the_program_of_the_clients_readme_is_the_one_that_is_tested() {
 async fn lead(client: &Client, stop: impl Future<Output = ()>) -> Result<(), Error> {
     let plan = async |term: Term| {
         while term.check().is_ok() {
-            if let Err(error) = client.put("plan", "mine").require_lock(&term).await {
-                eprintln!("the plan was not written: {error}");
-            }
+            client.put("plan", "mine").await?; // refused once another process leads
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         Ok::<(), Error>(())

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::common::{Server, json, metric, ok, tenure};
+use crate::common::{Server, json, metric, ok, tenure, wait_for};
 
 fn call(server: &Server, name: &str, request: Value) -> Value {
     json(&server.address, &["call", name, &request.to_string()])
@@ -69,7 +69,7 @@ fn a_stopped_job_is_reported_and_its_hint_continues_it() {
     call(&server, "queues:release", json!({"id": id, "token": job["token"]}));
 
     assert!(ok(at, &["status"]).contains("1 stopped job"));
-    assert_eq!(metric(at, "tenure_jobs_stopped"), 1.0);
+    wait_for("the metric", || metric(at, "tenure_jobs_stopped ") == 1.0);
     assert!(ok(at, &["job", "get", &id]).contains("`tenure queue continue q`"));
 
     assert_eq!(ok(at, &["queue", "continue", "q"]), "continued 1\n");

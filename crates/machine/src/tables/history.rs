@@ -7,6 +7,7 @@
 //! there is a mark at least once a minute of log time or every thousand revisions.
 
 use crate::entry::codec::{self, Write};
+use crate::entry::record::Record;
 use crate::entry::reply::{Change, Rejection};
 use crate::tables::counts::subtract;
 use crate::tables::keys::ChangeSlice;
@@ -116,6 +117,12 @@ impl ChangeRing {
             changes.push(change.clone());
         }
         Ok(ChangeSlice { changes, next: now.next().max(from) })
+    }
+
+    /// The record that a key had at a revision, if the ring still has that change.
+    pub(crate) fn record_at(&self, key: &[u8], revision: Revision) -> Option<&Record> {
+        let end = self.changes.partition_point(|it| it.record.meta().mod_revision <= revision);
+        self.changes.range(..end).rev().map(|it| &it.record).find(|record| record.key() == key)
     }
 }
 
@@ -279,7 +286,7 @@ impl Checksums {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::record::{Meta, Record};
+    use crate::entry::record::Meta;
 
     fn change(revision: u64, bytes: usize) -> Change {
         let key = Key::new(Space::Native, NamespaceId::DEFAULT, b"fbig");

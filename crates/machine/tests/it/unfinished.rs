@@ -543,10 +543,10 @@ fn a_parent_that_fails_gains_no_right_to_the_children_of_a_done_one() {
     };
     assert!(pay(&mut log, &first, "ada"));
     ack(&mut log, &first);
-    pass(&mut log, 8 * DAY_MS);
 
     // Each job is cancelled, and the next one continues the work of all since the done one.
     for seller in ["bob", "cy", "dan"] {
+        pass(&mut log, 8 * DAY_MS);
         enqueue_again(&mut log);
         let parent = next(&mut log);
         assert!(pay(&mut log, &parent, seller) && pay(&mut log, &parent, "bob"));

@@ -366,14 +366,16 @@ mod tests {
         };
 
         // The password thread is busy until all logins have arrived.
-        let (resume, paused) = mpsc::channel();
-        let mut blocker = Box::pin(passwords.run(LoginAttempt::default(), move || paused.recv()));
+        let (resume, paused) = mpsc::sync_channel(0);
+        let block = move || paused.iter().count();
+        let mut blocker = Box::pin(passwords.run(LoginAttempt::default(), block));
         assert!((&mut blocker).now_or_never().is_none());
+        resume.send(()).unwrap();
         let mut logins: Vec<_> = (0..1_000).map(|port| Box::pin(log_in(port))).collect();
         for login in &mut logins {
             assert!(tokio::task::unconstrained(login).now_or_never().is_none());
         }
-        resume.send(()).unwrap();
+        drop(resume);
 
         for pair in futures_util::future::join_all(logins).await.chunks(2) {
             assert!(matches!(pair, [Ok(3), Err(AuthError::Password)]), "{pair:?}");

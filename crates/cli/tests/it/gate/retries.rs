@@ -450,7 +450,8 @@ fn a_route_names_where_the_key_is() {
         profile = 'webhook'
         [[route]]
         match = 'POST /hooks/php'
-        key = '/data[id]'";
+        key = '/data[id]'
+        required = true";
     let gate = Gate::with(&app, settings);
     // Send credentials, because these event ids are too short to be the keys of an anonymous
     // caller.

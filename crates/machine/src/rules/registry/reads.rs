@@ -234,14 +234,16 @@ impl Machine {
             return Some(BTreeSet::new());
         }
 
-        // The guard adds and removes instances that have not changed.
-        let first = self.changes(&Span::one(key.native_key()), after.next(), 0).ok()?;
-        let earlier = first.changes.first()?.before.as_ref().and_then(WatchedValue::of);
-        let was_guarded = matches!(
-            earlier,
-            Some(WatchedValue::Object(Object::Service(it))) if it.guarded.is_some()
-        );
-        if was_guarded || service.guarded.is_some() {
+        // The guard adds and removes critical instances that have not changed.
+        let may_have_been_guarded = || {
+            let earlier = self.ring.record_at(key.native_key().as_bytes(), after);
+            !matches!(
+                earlier.and_then(WatchedValue::of),
+                Some(WatchedValue::Object(Object::Service(it))) if it.guarded.is_none()
+            )
+        };
+        let critical = self.objects.indexes.instances.counts(&key)[Health::Critical as usize];
+        if service.guarded.is_some() || (critical > 0 && may_have_been_guarded()) {
             return None;
         }
 
