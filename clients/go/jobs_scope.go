@@ -140,6 +140,8 @@ func keylessChangeIn(call string, body Fields) string {
 		if lacksKey(body) {
 			return describe("an enqueue to", "queue")
 		}
+	case updateCall:
+		return describe("an update of the key", "key")
 	case "counters:add", "counter_add", "counters:set", "counter_set":
 		return describe("a change of the counter", "name")
 	case "sequences:next", "sequence_next":

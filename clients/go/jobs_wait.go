@@ -36,8 +36,8 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 //   - It is called inside a step, Once or Settle. The outcome of that work is then unknown.
 //   - The handler holds a Lock or an unconfirmed Reservation.
 //   - The handler has called Once, or Enqueue, Take or Reserve with a key, outside of a step.
-//   - The wait has not begun in an earlier attempt, and follows any other Enqueue, or a change of a
-//     counter, a sequence or a pool, outside of a step.
+//   - The wait has not begun in an earlier attempt, and follows any other Enqueue, an Update, or a
+//     change of a counter, a sequence or a pool, outside of a step.
 //
 // It also becomes a dead letter if the value is not a T.
 func WaitFor[T any](ctx context.Context, job *Job, name string, timeout time.Duration) (value T, ok bool, err error) {

@@ -57,6 +57,9 @@ func (c *Client) list(ctx context.Context, prefix string) (all []Record, revisio
 	}
 }
 
+// updateCall is the name by which a handler's scope knows Update.
+const updateCall = "kv:update"
+
 // Update replaces the value of a key with the result of change, and returns the revision of the
 // write. If the key does not exist, change gets the zero Record. An error of change is returned.
 //
@@ -66,6 +69,10 @@ func (c *Client) list(ctx context.Context, prefix string) (all []Record, revisio
 func (c *Client) Update(
 	ctx context.Context, key string, change func(Record) (string, error), options ...FenceOption,
 ) (uint64, error) {
+	if err := callContextOf(ctx).scope.admitCall(updateCall, Fields{"key": key}); err != nil {
+		return 0, err
+	}
+
 	for tries := 1; ; tries++ {
 		before, err := c.Get(ctx, key)
 		if err != nil && !errors.Is(err, ErrNotFound) {

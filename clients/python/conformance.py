@@ -475,6 +475,8 @@ class Step:
     def call_keyless(self, attempt: object = None) -> None:
         if self.a["keyless"] == "enqueue":
             self.client.enqueue("mails", self.a["name"])
+        elif self.a["keyless"] == "update":
+            self.client.update(self.a["name"], lambda _: "x")
         else:
             self.client.counter(self.a["name"]).add()
 
@@ -614,6 +616,8 @@ class AsyncStep:
     async def call_keyless(self, attempt: object = None) -> None:
         if self.a["keyless"] == "enqueue":
             await self.client.enqueue("mails", self.a["name"])
+        elif self.a["keyless"] == "update":
+            await self.client.update(self.a["name"], lambda _: "x")
         else:
             await self.client.counter(self.a["name"]).add()
 

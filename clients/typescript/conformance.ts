@@ -524,6 +524,7 @@ async function callWithKey(client: tenure.Client, { keyed, name: key }: Args): P
 async function callWithoutKey(client: tenure.Client, { keyless, name }: Args): Promise<void> {
   if (keyless === "enqueue") await client.enqueue("mails", name);
   if (keyless === "counter") await client.counter(name).add();
+  if (keyless === "update") await client.update(name, () => "x");
 }
 
 async function runStep(client: tenure.Client, job: tenure.Job, step: Args): Promise<unknown> {

@@ -6,6 +6,7 @@ import type { Job } from "./jobs/job.js";
 import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
 import { QUEUE_OPTIONS, type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
 import { Schedule } from "./jobs/schedule.js";
+import { UPDATE_CALL } from "./jobs/work-scope.js";
 import { type Handler, work, WORKER_OPTIONS, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
 import { CAMPAIGN_OPTIONS, type CampaignOptions, runAsLeader } from "./leases/campaign.js";
 import { WRITE_OPTIONS, type WriteOptions } from "./leases/fence.js";
@@ -55,6 +56,7 @@ import {
   type ClientOptions,
 } from "./transport/calls.js";
 import { TLS_OPTIONS } from "./transport/connections.js";
+import { currentScope } from "./transport/context.js";
 import { brand } from "./transport/copies.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./transport/errors.js";
 import { sleep } from "./transport/signals.js";
@@ -220,6 +222,8 @@ export class Client {
     ...rest: [options?: WriteOptions]
   ): Promise<number> {
     const options = optionsOf("update", rest, WRITE_OPTIONS);
+    currentScope()?.admit(UPDATE_CALL, { key });
+
     for (let tries = 1; ; tries++) {
       const before = await this.get(key, { signal: options.signal });
       const value = await change(before?.value);

@@ -979,6 +979,9 @@ impl Handler {
                     drop(client.queue("mails").enqueue(key).await?)
                 }
                 _ if entry["keyless"] == "counter" => drop(client.counter(key).add(1).await?),
+                _ if entry["keyless"] == "update" => {
+                    client.update(key.to_owned(), |_| Some("x".into())).await?;
+                }
                 "once" => _ = client.idempotent("").run_json(key, |_| async { Ok(()) }).await?,
                 "enqueue" => drop(client.queue("mails").enqueue(NewJob::new(key).key(key)).await?),
                 "take" => drop(client.pool("stock").take(key, 1).await?),

@@ -328,6 +328,8 @@ func (s step) change(ctx context.Context, c *tenure.Client) (err error) {
 		_, err = c.Enqueue(ctx, "mails", []byte(s.Name))
 	case "counter":
 		_, err = c.Counter(s.Name).Add(ctx, 1)
+	case "update":
+		_, err = c.Update(ctx, s.Name, func(tenure.Record) (string, error) { return "x", nil })
 	}
 
 	switch s.Keyed {

@@ -253,8 +253,8 @@ export class Job {
    * - is not awaited, or runs inside or beside a step, a `once` or another wait
    * - begins while the handler holds a lock or an unconfirmed reservation
    * - follows a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
-   * - has not begun in an earlier attempt, and follows any other `enqueue`, or a change of a
-   *   counter, a sequence or a pool, outside of a step
+   * - has not begun in an earlier attempt, and follows any other `enqueue`, an `update`, or a change
+   *   of a counter, a sequence or a pool, outside of a step
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   wait<T = any>(name: string, timeout: Duration | 0, ...surplus: []): Promise<T | undefined> {

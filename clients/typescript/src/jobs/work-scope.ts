@@ -21,6 +21,9 @@ import type { AttemptState } from "./attempt.js";
 /** The path by which a scope knows `addToOutbox`, which makes no request. */
 export const OUTBOX_CALL = "outbox:add";
 
+/** The path by which a scope knows `update`, whose requests are those of `get` and `put`. */
+export const UPDATE_CALL = "kv:update";
+
 /** Calls that read, renew or release a lease, or report work that has begun. */
 const ALLOWED_CALLS = [
   /^[^:]*$|:(get|range|history|poll|watch)$/,
@@ -33,6 +36,7 @@ const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
 /** The calls that matter to a later wait, and their names as changes of a transaction. */
 const CHANGES = new Map([
   [OUTBOX_CALL, "outbox"],
+  [UPDATE_CALL, "update"],
   ["/v1/txn:run", "txn"],
   ["/v1/queues:enqueue", "job_enqueue"],
   ["/v1/reservations:reserve", "reserve"],
@@ -175,7 +179,7 @@ function keyedCallOf({ once, reserve, job_enqueue, outbox }: Change): string | u
 
 /** Describes a change that happens again whenever it is repeated. */
 function describeIfKeyless(change: Change): string | undefined {
-  const { job_enqueue, outbox, reserve, pool_return, sequence_next } = change;
+  const { job_enqueue, outbox, reserve, pool_return, sequence_next, update } = change;
   const counter = change.counter_add ?? change.counter_set;
   const hold = reserve?.confirm && !reserve.key ? reserve : change.reservation_confirm;
   const addition = pool_return && !pool_return.key ? pool_return : change.pool_restock;
@@ -183,6 +187,7 @@ function describeIfKeyless(change: Change): string | undefined {
   if (job_enqueue && ![job_enqueue.jobs].flat().every((job) => job?.key))
     return `an enqueue to \`${job_enqueue.queue}\``;
   if (outbox && !outbox.key) return `an enqueue to \`${outbox.queue}\``;
+  if (update) return `an update of the key \`${update.key}\``;
   if (counter) return `a change of the counter \`${counter.name}\``;
   if (sequence_next) return `a change of the sequence \`${sequence_next.name}\``;
   if (hold || addition) return `a change of the pool \`${hold?.pool ?? addition?.name}\``;

@@ -52,8 +52,8 @@ impl Delivery {
     /// - in a spawned task, or inside or beside a step, a `once` or another wait
     /// - while the handler holds a lock or an unconfirmed reservation
     /// - after a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
-    /// - after any other `enqueue`, or a change of a pool, a counter or a sequence, outside of a
-    ///   step, unless an earlier attempt has begun this wait
+    /// - after any other `enqueue`, an `update`, or a change of a pool, a counter or a sequence,
+    ///   outside of a step, unless an earlier attempt has begun this wait
     pub async fn wait(&self, name: &str, timeout: Duration) -> Result<Option<String>, RunError> {
         self.run_wait(self.wait_request(name, timeout), Ok).await
     }

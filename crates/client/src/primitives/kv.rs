@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use crate::leases::campaign::Term;
 use crate::leases::lock::LockGuard;
+use crate::once::scope::note_keyless_call;
 use crate::transport::client::Client;
 use crate::transport::declare::{awaitable, mirror, setters};
 use crate::transport::error::{Code, Error, not_found_as_none};
@@ -129,6 +130,8 @@ impl Client {
         key: impl Into<Bytes>,
         mut change: impl FnMut(Option<&Record>) -> Option<Bytes>,
     ) -> Result<u64, Error> {
+        note_keyless_call("an `update`");
+
         let key = key.into();
         let mut current = self.get(key.clone()).await?;
 
