@@ -537,7 +537,7 @@ fn a_parent_that_fails_gains_no_right_to_the_children_of_a_done_one() {
     let (mut log, first) = started(3);
     let pay = |log: &mut Log, parent: &v1::DeliveredJob, seller: &str| {
         let key = format!("{}-{seller}", parent.effect_key);
-        let payout = m!(NewJob, key: key, key_retention_ms: 30 * DAY_MS);
+        let payout = m!(NewJob, key: key, key_retention_ms: 90 * DAY_MS);
         enqueue(log, m!(EnqueueRequest, queue: "payouts", jobs: [payout], parent_job: &parent.id))
             .is_ok()
     };
@@ -546,7 +546,7 @@ fn a_parent_that_fails_gains_no_right_to_the_children_of_a_done_one() {
 
     // Each job is cancelled, and the next one continues the work of all since the done one.
     for seller in ["bob", "cy", "dan"] {
-        pass(&mut log, 8 * DAY_MS);
+        pass(&mut log, 22 * DAY_MS); // The key of a job that was dead lasts for 21 days.
         enqueue_again(&mut log);
         let parent = next(&mut log);
         assert!(pay(&mut log, &parent, seller) && pay(&mut log, &parent, "bob"));
