@@ -99,6 +99,9 @@ func (s *workScope) admitCall(call string, body Fields) error {
 	return s.admitChange(call, body)
 }
 
+// updateCall is the name by which a handler's scope knows Update.
+const updateCall = "kv:update"
+
 // keyedCallIn names the call that uses a key in a request, or in a part of a transaction. If there
 // is none, it returns "".
 func keyedCallIn(call string, body Fields) string {

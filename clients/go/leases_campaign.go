@@ -261,6 +261,7 @@ func (p *campaign) runWork(ctx context.Context, lock *Lock) (lasted time.Duratio
 
 	began := bootTime()
 	err := p.work(context.WithValue(lock.Context(), p.key(), lock), lock)
+	lock.hasWorkFailed.Store(err != nil)
 	return bootTime() - began, err
 }
 

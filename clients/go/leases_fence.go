@@ -3,7 +3,8 @@ package tenure
 // The fence by default: a write of keys requires each lock that its context comes from.
 //
 // A lock that was released in time is no longer required, so a goroutine may outlive it. A lock
-// that was lost refuses writes for ever, because the next holder may have written since.
+// that was lost refuses writes for ever, because the next holder may have written since. So does
+// the lock of a leader whose work has failed: the goroutines that it has left are still its work.
 //
 // Only the response to a release shows which of the two has happened. Until it arrives, writes
 // still require the lock. If the release overtakes a write, the write is sent again without it.
@@ -113,6 +114,10 @@ func (l *Lock) loss() error {
 	default:
 	}
 
+	if l.hasWorkFailed.Load() {
+		return fmt.Errorf("tenure: %w: the leader's work has failed, and ended its term", ErrLost)
+	}
+
 	err := l.check()
 	if l.wasReleasedInTime.Load() {
 		return nil
@@ -124,7 +129,7 @@ func (l *Lock) loss() error {
 func (l *Lock) isReleased() bool {
 	select {
 	case <-l.released:
-		return !l.wasLost()
+		return !l.wasLost() && !l.hasWorkFailed.Load()
 	default:
 		return false
 	}

@@ -30,7 +30,8 @@ type Lock struct {
 	token       uint64
 	slots       []int
 
-	work                *begunWork // nil if it was taken outside of begun work
+	work                *begunWork  // nil if it was taken outside of begun work
+	hasWorkFailed       atomic.Bool // the work of its term has returned an error
 	wasReleasedInTime   atomic.Bool
 	wasReleaseConfirmed atomic.Bool // a server has ended its dedicated session in time
 

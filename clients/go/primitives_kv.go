@@ -57,9 +57,6 @@ func (c *Client) list(ctx context.Context, prefix string) (all []Record, revisio
 	}
 }
 
-// updateCall is the name by which a handler's scope knows Update.
-const updateCall = "kv:update"
-
 // Update replaces the value of a key with the result of change, and returns the revision of the
 // write. If the key does not exist, change gets the zero Record. An error of change is returned.
 //

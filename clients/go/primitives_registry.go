@@ -141,6 +141,7 @@ type Registration struct {
 	ttl               time.Duration
 	health            atomic.Pointer[healthReport]
 	key               instanceKey
+	firstRevision     uint64
 	isSuperseded      atomic.Bool // this process has registered the instance again
 
 	// One goroutine sends all heartbeats, so that an older health does not overtake a newer one.
@@ -150,7 +151,7 @@ type Registration struct {
 	renewNow chan chan<- error // requests a heartbeat, and receives its result
 
 	// Only that goroutine uses these, until it has stopped:
-	token           uint64
+	token, revision uint64
 	mayHaveNewToken bool // the response to a register call was lost
 	isStandingBy    bool // another process has replaced the instance
 	isDrained       bool
@@ -194,14 +195,31 @@ func (r Registry) Register(
 		return nil, err
 	}
 
+	registration.key = instanceKey{r.client.nameScope(), service, registration.instance}
+	registration.firstRevision = registration.revision
 	registration.life, registration.stop = context.WithCancelCause(context.Background())
 	go registration.keepAlive()
 
-	registration.key = instanceKey{r.client.nameScope(), service, registration.instance}
-	if earlier, exists := ownRegistrations.Swap(registration.key, registration); exists {
-		earlier.(*Registration).supersede()
-	}
+	registration.supersedeEarlier()
 	return registration, nil
+}
+
+// supersedeEarlier ends this process's earlier registration of the instance. Two responses may
+// arrive in any order, so the revisions decide which one is earlier.
+func (r *Registration) supersedeEarlier() {
+	for {
+		other, exists := ownRegistrations.LoadOrStore(r.key, r)
+		switch {
+		case !exists:
+			return
+		case other.(*Registration).firstRevision > r.firstRevision:
+			r.supersede()
+			return
+		case ownRegistrations.CompareAndSwap(r.key, other, r):
+			other.(*Registration).supersede()
+			return
+		}
+	}
 }
 
 func (r *Registration) supersede() {
@@ -346,6 +364,7 @@ func (r *Registration) renew() error {
 
 func (r *Registration) register(ctx context.Context, tryLimit time.Duration) error {
 	var reply struct {
+		Header header
 		Token  uint64 `json:"token,string"`
 		Health string
 	}
@@ -354,7 +373,7 @@ func (r *Registration) register(ctx context.Context, tryLimit time.Duration) err
 		return err
 	}
 
-	r.token, r.mayHaveNewToken = reply.Token, false
+	r.token, r.revision, r.mayHaveNewToken = reply.Token, reply.Header.Revision, false
 	r.noteDrain(reply.Health)
 	return nil
 }

@@ -33,6 +33,30 @@ func find(t *testing.T, service string) []ServiceInstance {
 	return instances
 }
 
+func TestOverlappingRegistrationsLeaveNothingBehind(t *testing.T) {
+	t.Parallel()
+	client, service := connect(t), unique()
+	registrations := make(chan *Registration)
+	for range 8 {
+		go func() {
+			registration, _ := client.Registry().Register(t.Context(), service, "10.0.0.7", 8080, TTL(time.Hour))
+			registrations <- registration
+		}()
+	}
+
+	var all []*Registration
+	for range 8 {
+		all = append(all, <-registrations)
+	}
+	for _, registration := range all {
+		check(t, registration.Deregister(t.Context()))
+	}
+
+	if left := find(t, service); len(left) > 0 {
+		t.Fatal(left)
+	}
+}
+
 func TestInstancesAreFollowedByTheirTags(t *testing.T) {
 	t.Parallel()
 	ctx, client, service := t.Context(), connect(t), unique()

@@ -2,7 +2,8 @@ package tenure
 
 // The last known file of a setting. All clients use the same format: one line each for the SHA-256
 // of the rest, the format's name, the version, the revision and the key, and then the content.
-// Version 0, with revision 0 and no content, records that the key had no version.
+// Version 0, with revision 0 and no content, records that the key had no version. It has a format
+// of its own, so that no reader takes it for an empty value.
 
 import (
 	"crypto/sha256"
@@ -13,7 +14,10 @@ import (
 	"strings"
 )
 
-const lastKnownFormat = "tenure-config 1"
+const (
+	lastKnownFormat = "tenure-config 1"
+	noVersionFormat = "tenure-no-config 1"
+)
 
 // configVersion is a version of a setting. The numbers alone do not identify it, because they can
 // repeat after a purge or a restore.
@@ -65,7 +69,12 @@ func loadLastKnown(path, key string) (version configVersion, err error) {
 }
 
 func lastKnownText(key string, version configVersion) string {
-	rest := fmt.Sprintf("%s\n%d\n%d\n%s\n%s", lastKnownFormat, version.number, version.revision, key, version.content)
+	format := lastKnownFormat
+	if version == noVersion {
+		format = noVersionFormat
+	}
+
+	rest := fmt.Sprintf("%s\n%d\n%d\n%s\n%s", format, version.number, version.revision, key, version.content)
 	return fmt.Sprintf("%x\n%s", sha256.Sum256([]byte(rest)), rest)
 }
 

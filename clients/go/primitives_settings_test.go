@@ -310,6 +310,10 @@ func TestTheLastKnownFileHasTheFormatOfAllClients(t *testing.T) {
 	if loaded, err := loadLastKnown(file, "app"); loaded != version {
 		t.Fatal(loaded, err)
 	}
+
+	if text := lastKnownText("app", noVersion); !strings.HasSuffix(text, "\ntenure-no-config 1\n0\n0\napp\n") {
+		t.Fatalf("the file without a version has %q", text)
+	}
 }
 
 func TestAnUnusableLastKnownFileIsIgnoredWithAWarning(t *testing.T) {

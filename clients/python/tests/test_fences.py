@@ -207,3 +207,13 @@ def test_handlers_and_callbacks_do_not_inherit_the_block(
     asyncio.run(main())
 
     assert (job.status().state, required_locks(network)) == ("done", [])
+
+
+def test_a_task_of_a_failed_block_cannot_write(client: tenure.Client, name: str) -> None:
+    with pytest.raises(ValueError), client.lock(name, ttl=LONG):
+        task = contextvars.copy_context()
+        raise ValueError
+
+    client.put(name, "next holder")
+    with pytest.raises(tenure.LostError, match="its block has failed"):
+        task.run(client.put, name, "stale")

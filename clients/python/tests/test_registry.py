@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from typing import Any, Dict, List, Optional, Tuple
 from unittest.mock import Mock
@@ -81,6 +82,17 @@ def test_registering_again_ends_the_earlier_registration_of_the_process(
 
     assert not network.calls("services:deregister")
     assert [one.weight for one in client.registry().find(name)] == [10]
+
+
+def test_overlapping_registrations_leave_nothing_behind(client: tenure.Client, name: str) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        handles = list(
+            pool.map(lambda _: client.registry().register(name, "a", ttl=LONG), range(8))
+        )
+    for handle in handles:
+        handle.deregister()
+
+    assert client.registry().find(name) == []
 
 
 def test_an_old_process_leaves_its_successor_alone(client: tenure.Client, name: str) -> None:

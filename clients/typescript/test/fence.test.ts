@@ -137,3 +137,15 @@ test("neither a handler nor the callback of a follower inherits a lock", async (
 
   assert.equal((await client.list("by-")).length, 2);
 });
+
+test("a task of a failed block cannot write", async () => {
+  let write = () => Promise.resolve(0);
+  const block = client.lock("failed", { ttl: LONG }, () => {
+    write = AsyncResource.bind(() => client.put("plan", "stale"));
+    throw new RangeError();
+  });
+  await assert.rejects(block, RangeError);
+
+  await client.put("plan", "next holder");
+  await assert.rejects(write, { name: "LostError", message: /its block has failed/ });
+});

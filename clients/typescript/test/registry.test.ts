@@ -53,6 +53,13 @@ describe("a registration", { concurrency: true }, () => {
     assert.deepEqual([await healthOf("warmed"), logOf("warmed")], [[], []]);
   });
 
+  test("overlapping registrations leave nothing behind", async () => {
+    const all = await Promise.all(Array.from({ length: 8 }, () => register("overlap", "a")));
+    for (const one of all) await one.deregister();
+
+    assert.deepEqual(await healthOf("overlap"), []);
+  });
+
   test("the same id in another namespace is another instance", async () => {
     await client.change("namespaces:create", { name: "team" });
     const first = await register("namesake", "a");

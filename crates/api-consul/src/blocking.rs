@@ -288,7 +288,7 @@ impl Call {
         flight.run(Box::pin(shared)).await
     }
 
-    /// Returns the query's result and the state's revision, unless that takes more than `bytes_max`.
+    /// Returns the result and the state's revision, unless that takes more than `bytes_max`.
     async fn read_state(
         &self,
         query: &BlockingQuery,

@@ -101,7 +101,7 @@ begin
       update tenure_fence f set violations = f.violations + 1 where f.resource = $1;
       return coalesce($2, stored.token);
     elsif stored.issuer <> coalesce($4, '') then
-      advice := 'Name the issuer of the token. To let another one take over, call tenure_reset with its token.';
+      advice := 'Name the issuer of the token. To let another one take over, pass it and its token to tenure_reset.';
     end if;
   end if;
   -- Inside a savepoint, rows are written under an id of its own. The error takes this row back.
@@ -245,21 +245,27 @@ exception when lock_not_available then
       tenure_blocker('tenure_fence', (select f.xmax from tenure_fence f where f.resource = $1)));
 end $$;
 
--- Makes `token` the highest one, and forgets the issuer. It takes the current holder's token, so that
--- earlier holders stay refused.
-create or replace function tenure_reset(resource text, token bigint) returns void
+-- Makes `token` the highest one. It takes the current holder's token, so that earlier holders stay
+-- refused. A resource with an issuer needs the new one, or the old cluster could take it back.
+create or replace function tenure_reset(resource text, token bigint, issuer text default null) returns void
 language plpgsql set lock_timeout = '5s' as $$
+declare
+  old_issuer text;
 begin
   if $2 is null or $2 < 1 then
     raise exception 'tenure_reset needs the token of the current holder, such as tenure_reset(''pricing'', 34)';
   end if;
 
-  -- The trigger allows a lower token only together with another issuer.
-  update tenure_fence f set issuer = coalesce(f.issuer, '') || '/reset' where f.resource = $1;
-  update tenure_fence f set issuer = null, token = $2, seq = null where f.resource = $1;
+  select f.issuer into old_issuer from tenure_fence f where f.resource = $1 for update;
   if not found then
     raise exception 'resource "%" has no fence: `select resource from tenure_fence` lists them', $1;
+  elsif old_issuer is not null and $3 is null then
+    raise exception 'resource "%" has an issuer: add the new one, or issuer => '''' to accept any again', $1;
   end if;
+
+  -- The trigger allows a lower token only together with another issuer.
+  update tenure_fence f set issuer = coalesce($3, '') || '/reset' where f.resource = $1;
+  update tenure_fence f set issuer = nullif($3, ''), token = $2, seq = null where f.resource = $1;
 end $$;
 
 -- The functions always use the tables in their own schema, not in the search path of the caller.

@@ -1,7 +1,8 @@
 set local client_min_messages = warning;
 
 -- The highest token of each resource. Never delete a row: an old holder could write again. To move
--- one to another cluster, call `tenure_reset`.
+-- one to another cluster: `update tenure_fence set issuer = 'NEW', token = 1, seq = null where
+-- resource = 'NAME'`, or call `tenure_reset`.
 create table if not exists tenure_fence (
   -- With "C", the index stays valid when the system updates its sorting rules.
   resource text collate "C" primary key,

@@ -246,6 +246,7 @@ class Campaign implements WaitObserver {
       );
       return result === GIVEN_UP ? undefined : { result: result as T };
     } catch (error) {
+      held.noteFailure();
       return { error };
     } finally {
       term.isRunning = false;

@@ -1,7 +1,8 @@
 // The fence by default: a write of keys requires the lock of each block that encloses it.
 //
 // A lock that was released in time is no longer required, so a task may outlive its block. A lock
-// that was lost refuses writes for ever, because the next holder may have written since.
+// that was lost refuses writes for ever, because the next holder may have written since. So does
+// the lock of a block that has failed: the other branches of its `Promise.all` are still its work.
 //
 // Only the response to a release shows which of the two has happened. Until it arrives, writes
 // still require the lock. If the release overtakes a write, the write is sent again without it.

@@ -132,6 +132,7 @@ export class LockGuard implements AsyncDisposable {
   #releasing: Promise<string | undefined> | undefined;
   #hasNotedLoss = false;
   #wasReleasedInTime = false;
+  #hasBlockFailed = false;
   #wasReleaseConfirmed = false;
   #isReleaseOver = false;
   readonly #work = currentWork();
@@ -203,12 +204,17 @@ export class LockGuard implements AsyncDisposable {
 
   /** @internal See `Fence`. */
   get isReleased(): boolean {
-    return this.#isReleaseOver && this.#wasReleasedInTime;
+    return this.#isReleaseOver && this.#wasReleasedInTime && !this.#hasBlockFailed;
+  }
+
+  /** @internal The block has ended with an error. That matters only while it holds the lock. */
+  noteFailure(): void {
+    this.#hasBlockFailed ||= this.#releasing === undefined;
   }
 
   /** @internal See `Fence`. It counts as a check by the handler only if that learns of a loss. */
   checkLoss(): string | undefined {
-    if (!this.wasLost) return undefined;
+    if (!this.wasLost) return this.#hasBlockFailed ? "its block has failed, and released it" : undefined;
     this.#owner?.noteCheck();
     return this.#lostReason();
   }
@@ -398,6 +404,7 @@ export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T 
   try {
     result = await alive(() => runFenced(held, () => work(held)));
   } catch (error) {
+    held.noteFailure();
     await held.release().catch(() => {});
     throw error;
   }

@@ -39,6 +39,7 @@ export type Health = "passing" | "warning" | "critical";
 type RegisterBody = Body & { service: string; instance: string; check: { ttl_ms: number } };
 
 interface RegisterResponse {
+  header: { revision: string };
   token: string;
   health: string;
 }
@@ -51,8 +52,8 @@ const [TRY_MIN_MS, TRY_MAX_MS] = [500, 2000];
 /** The longest pause while the instance may be without a live registration. */
 const RETRY_PAUSE_MAX_MS = 1000;
 
-/** For each instance that this process keeps registered, the function that ends that for good. */
-const ownInstances = shared("ownInstances", new Map<string, () => void>());
+/** The newest registration of each instance that this process keeps registered. */
+const ownInstances = shared("ownInstances", new Map<string, { revision: bigint; supersede(): void }>());
 
 /** An instance that this process keeps registered. It does not keep the process alive. */
 export class Registration implements AsyncDisposable {
@@ -75,12 +76,12 @@ export class Registration implements AsyncDisposable {
   /** Ends the pause before the next heartbeat. */
   #wake = new AbortController();
 
-  private constructor(calls: Calls, body: RegisterBody, { token, health }: RegisterResponse) {
+  private constructor(calls: Calls, body: RegisterBody, { header, token, health }: RegisterResponse) {
     this.#calls = calls;
     this.#body = body;
     this.#token = token;
     this.#noteHealth(health);
-    this.#supersedeEarlier();
+    this.#supersedeEarlier(BigInt(header.revision));
     void this.#keepAlive();
   }
 
@@ -144,15 +145,23 @@ export class Registration implements AsyncDisposable {
     return `instance \`${this.#body.instance}\` of service \`${this.#body.service}\``;
   }
 
-  #supersedeEarlier(): void {
+  /** Two responses may arrive in any order, so the revisions decide which one is earlier. */
+  #supersedeEarlier(revision: bigint): void {
     const { service, instance } = this.#body;
     const key = JSON.stringify([this.#calls.cluster, this.#calls.namespaceName, service, instance]);
-    ownInstances.get(key)?.();
-
-    ownInstances.set(key, () => {
+    const supersede = () => {
       this.#isSuperseded = true;
       this.#stop.abort();
-    });
+    };
+
+    const other = ownInstances.get(key);
+    if (other && other.revision > revision) {
+      supersede();
+      return;
+    }
+
+    other?.supersede();
+    ownInstances.set(key, { revision, supersede });
     onAbort(this.#stop.signal, () => ownInstances.delete(key));
   }
 

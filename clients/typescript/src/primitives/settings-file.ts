@@ -15,7 +15,7 @@ export interface Version {
 }
 
 /** The second line of the file, after its checksum. */
-const MAGIC = "tenure-config 1";
+const magicOf = (version: string | undefined) => (version === "0" ? "tenure-no-config 1" : "tenure-config 1");
 
 /** What the file has for a key without a version. */
 export const NO_VERSION: Version = { version: "0", revision: "0", content: "" };
@@ -51,7 +51,7 @@ async function read(path: string, key: string): Promise<Version | undefined> {
   const text = await readFile(path, "utf8");
 
   const [sum, magic, version, revision, storedKey, ...content] = text.split("\n");
-  const isWhole = sum === digest(text.slice(text.indexOf("\n") + 1)) && magic === MAGIC;
+  const isWhole = sum === digest(text.slice(text.indexOf("\n") + 1)) && magic === magicOf(version);
   if (!isWhole || storedKey !== key || version === undefined || revision === undefined) return undefined;
 
   return version === NO_VERSION.version ? NO_VERSION : { version, revision, content: content.join("\n") };
@@ -63,7 +63,7 @@ export async function writeLastKnown(
   key: string,
   { version, revision, content }: Version,
 ): Promise<void> {
-  const text = [MAGIC, version, revision, key, content].join("\n");
+  const text = [magicOf(version), version, revision, key, content].join("\n");
   const file = await realpath(path).catch(() => path);
   const before = await stat(file).catch(() => undefined);
   // The pid would not be unique: each bundle of an application may follow the same settings.

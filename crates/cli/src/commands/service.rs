@@ -263,7 +263,7 @@ async fn show_instances(registry: &Registry, filter: InstanceFilter, stale: bool
 
 /// Loopback is only right if the callers run on this machine too, and so does the cluster.
 fn default_address(endpoints: &[String]) -> Result<String, Failure> {
-    let Some(remote) = endpoints.iter().find(|endpoint| !is_loopback(endpoint)) else {
+    let Some(remote) = endpoints.iter().find(|endpoint| !is_loopback(endpoint.trim())) else {
         return Ok("127.0.0.1".to_owned());
     };
 

@@ -346,6 +346,9 @@ impl Candidate {
         let has_met_outage = guard.loss().last_call.has_met_outage();
         self.wait_for_clones(&is_over).await;
         drop(watchdog);
+        if !matches!(result, Some(Ok(_))) {
+            guard.loss().note_failed_work();
+        }
 
         let guard = Arc::into_inner(guard).expect("no term is left");
         let step_down = self.step_down(guard, stop).await;

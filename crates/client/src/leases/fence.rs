@@ -1,7 +1,9 @@
 //! The fence by default: a write of keys requires each lock whose work it belongs to.
 //!
 //! A lock that was released in time is no longer required, so a task may outlive it. A lock that
-//! was lost refuses writes for ever, because the next holder may have written since.
+//! was lost refuses writes for ever, because the next holder may have written since. So does
+//! the lock of a leader whose work has failed or was dropped: the tasks that it has left are still
+//! its work.
 //!
 //! Only the response to a release shows which of the two has happened. Until it arrives, writes
 //! still require the lock. If the release overtakes a write, the write is sent again without it.

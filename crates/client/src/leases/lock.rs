@@ -485,6 +485,8 @@ pub(crate) struct LockLoss {
     is_releasing: AtomicBool,
     /// Becomes true when the server has released all of the locks for this process.
     is_released: watch::Sender<bool>,
+    /// The work of its term has failed, or was dropped.
+    has_work_failed: AtomicBool,
     has_warned: AtomicBool,
     /// How the last call of the lock's work has ended.
     pub(crate) last_call: LastCall,
@@ -524,14 +526,23 @@ impl LockLoss {
         self.names.iter().map(move |name| v1::RequireLock { name: name.clone(), token, session })
     }
 
-    /// Whether the release is over, and has shown no loss.
+    /// Whether the release is over, has shown no loss, and did not follow a failure of the work.
     pub(crate) fn is_released(&self) -> bool {
-        *self.is_released.borrow() && !*self.is_revoked.borrow()
+        let has_failed = self.has_work_failed.load(Ordering::SeqCst);
+        *self.is_released.borrow() && !*self.is_revoked.borrow() && !has_failed
+    }
+
+    pub(crate) fn note_failed_work(&self) {
+        self.has_work_failed.store(true, Ordering::SeqCst);
     }
 
     /// Like `check`, but once a release has begun in time, only its response proves a loss.
     pub(crate) fn check_for_write(&self) -> Result<(), LostReason> {
         let checked = self.check();
+        if self.has_work_failed.load(Ordering::SeqCst) {
+            return checked.and(Err(LostReason::Closed));
+        }
+
         let is_undecided = self.is_releasing.load(Ordering::SeqCst) && !*self.is_revoked.borrow();
         if is_undecided { Ok(()) } else { checked }
     }
@@ -616,6 +627,7 @@ impl LockGuard {
             token: grant.token,
             is_revoked: watch::Sender::new(false),
             is_released: watch::Sender::new(false),
+            has_work_failed: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
             last_call: LastCall::default(),
         });

@@ -43,6 +43,7 @@ const RECHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RECHECK_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The first line of a configuration cache file.
 const MAGIC: &str = "tenure-config 1";
+const NO_VERSION_MAGIC: &str = "tenure-no-config 1";
 
 mirror! {
     /// One version of a key.
@@ -307,8 +308,8 @@ setters! { impl FollowConfig;
     /// The content for a key without a current version.
     fn default(it, content: impl Into<Bytes>) { it.default = Some(content.into()) }
 
-    /// How long the start tries in an outage. Default: 5 s if it can use its file, and otherwise the
-    /// client's timeout.
+    /// How long the start tries in an outage. Default: 5 s if it can use its file, and otherwise
+    /// the client's timeout.
     fn startup_timeout(it, limit: Duration) { it.startup_timeout = Some(limit) }
 }
 
@@ -628,8 +629,14 @@ fn missing_key(key: &str) -> Error {
 
 // ---- The last good value on disk ----
 
+/// A key without a version has a format of its own, so that no reader takes it for an empty value.
+fn magic_of(version: u64) -> &'static str {
+    if version == 0 { NO_VERSION_MAGIC } else { MAGIC }
+}
+
 fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
-    let mut text = format!("{MAGIC}\n{}\n{}\n{}\n", version.version, version.revision, version.key)
+    let magic = magic_of(version.version);
+    let mut text = format!("{magic}\n{}\n{}\n{}\n", version.version, version.revision, version.key)
         .into_bytes();
     text.extend_from_slice(&version.content);
     let mut new = NewFile::create(file)?;
@@ -655,7 +662,7 @@ fn load(file: &Path, key: &str) -> Option<ConfigVersion> {
     let version = line()?.parse().ok()?;
     let revision = line()?.parse().ok()?;
     let stored_key = line()?;
-    if magic != MAGIC || stored_key != key {
+    if magic != magic_of(version) || stored_key != key {
         return None;
     }
 

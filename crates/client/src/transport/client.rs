@@ -1057,8 +1057,8 @@ impl Client {
     }
 
     /// Whether this error of a call shows that the cluster does not serve at the moment: it is
-    /// unreachable, has no majority or no record store, or limits the rate. A refused certificate is
-    /// not an outage.
+    /// unreachable, has no majority or no record store, or limits the rate. A refused certificate
+    /// is not an outage.
     #[must_use]
     pub fn is_outage(&self, error: &Error) -> bool {
         let mut remotes = self.inner.members.iter().map(|member| &member.remote);

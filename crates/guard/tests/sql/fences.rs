@@ -393,15 +393,24 @@ async fn the_reset_of_the_guide_admits_the_current_leader_only<DB: TestDialect>(
     let error = line.try_run(&reset).await.unwrap_err();
     assert!(error.contains("has no fence"), "{error}");
 
-    for foreign in ["900", "900, 7, 'other'"] {
-        line.run(&format!("select tenure_fence('pricing', {foreign})")).await;
-        line.try_run("select tenure_fence('pricing', 34)").await.unwrap_err();
+    line.run("select tenure_fence('pricing', 900)").await;
+    line.try_run("select tenure_fence('pricing', 34)").await.unwrap_err();
+    line.run(&reset).await;
+    line.try_run("select tenure_fence('pricing', 33)").await.unwrap_err();
+    line.run("select tenure_fence('pricing', 34, 1)").await;
 
-        line.run(&reset).await;
+    // The old cluster cannot take the resource back.
+    let from_old_cluster = "select tenure_fence('pricing', 900, issuer => 'old')";
+    line.run(from_old_cluster).await;
+    let error = line.try_run(&reset).await.unwrap_err();
+    assert!(error.contains("has an issuer"), "{error}");
 
-        line.try_run("select tenure_fence('pricing', 33)").await.unwrap_err();
-        line.run("select tenure_fence('pricing', 34, 1)").await;
-    }
+    line.run("select tenure_reset('pricing', 34, issuer => 'new')").await;
+    line.try_run(from_old_cluster).await.unwrap_err();
+    line.run("select tenure_fence('pricing', 34, issuer => 'new')").await;
+
+    line.run("select tenure_reset('pricing', 7, issuer => '')").await;
+    line.run("select tenure_fence('pricing', 7)").await;
 }
 
 /// Without `-bail`, every version continues after an error. From 3.52 on, it does so within a line

@@ -1521,3 +1521,25 @@ fn the_effect_key_depends_on_the_name_of_a_namespace_and_not_on_its_id() {
     assert_ne!(reports, shop);
     assert_eq!(effect_keys(["shop", "reports"]), [shop, reports]);
 }
+
+#[test]
+fn whoever_may_take_or_read_a_lock_may_require_it() {
+    let mut log = Log { machine: Machine::new(), index: 0 };
+    let genesis = Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION };
+    log.apply("", Txn::of_member(genesis)).unwrap();
+    log.add_user("root", "root");
+    log.call("", v1::AccessEnableRequest::default()).unwrap();
+    log.call("root", session()).unwrap();
+    log.lock("root", NamespaceId::DEFAULT, "report", "ann");
+
+    for (verb, is_allowed) in [("write", true), ("read", true), ("manage", false)] {
+        log.add_role(verb, vec![may("keys", "", "write"), may("locks", "", verb)]);
+        log.add_user(verb, verb);
+
+        let lock =
+            RequireLock { name: b"report"[..].into(), token: Revision(0), session: SessionId(7) };
+        let txn = Txn { requires: vec![lock], ..Txn::of(Op::Put(put("k"))) };
+        let reply = format!("{:?}", log.apply(verb, txn));
+        assert_eq!(!reply.contains("Denied"), is_allowed, "{reply}");
+    }
+}

@@ -325,6 +325,8 @@ class Campaign(Generic[T]):
                 if os.getpid() != self._pid:
                     # The work has forked. The child must not become another candidate.
                     return Outcome(outcome.result, outcome.error or self._interruption)
+                if outcome.error is not None:
+                    term._fence.note_failure()
                 release = yield from self._step_down(term)
             finally:
                 abandon(term._session)

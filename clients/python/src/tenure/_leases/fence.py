@@ -1,7 +1,8 @@
 """The fence by default: a write of keys requires the lock of each block that encloses it.
 
 A lock that was released in time is no longer required, so a task may outlive its block. A lock that
-was lost refuses writes for ever, because the next holder may have written since.
+was lost refuses writes for ever, because the next holder may have written since. So does the lock
+of a block that has failed: its tasks, such as the other branches of a `gather`, are still its work.
 
 Only the response to a release shows which of the two has happened. Until it arrives, writes still
 require the lock. If the release overtakes a write, the write is sent again without it.
@@ -56,6 +57,10 @@ class Fence:
         """The server has refused the release, because the lock had been lost."""
         self._holding.warn_of_loss(refusal)
         self._release_refusal = str(refusal)
+
+    def note_failure(self) -> None:
+        """The block has ended with an error or a cancellation."""
+        self._release_refusal = self._release_refusal or "its block has failed, and released it"
 
     def end_release(self) -> None:
         """A release without a response counts too, because it has begun within the lease."""

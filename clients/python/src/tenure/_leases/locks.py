@@ -360,6 +360,8 @@ class LockBase(Redirectable):
         if held is None:
             raise InvalidError(f"`{self.name}` is not held by this block")
         held._fence.leave()
+        if failed:
+            held._fence.note_failure()
         yield from leave(held, failed)
 
 

@@ -121,6 +121,7 @@ class RegistrationBase(HasCore):
         self._one_try = max(min(ttl / 6, HEARTBEAT_TRY_MAX), HEARTBEAT_TRY_MIN)
 
         self._token = 0
+        self._revision = 0
         self._health = {"health": "PASSING", "reason": ""}
         self._is_due = False
         """`set_health` has left its report to the next heartbeat, which must not wait its turn."""
@@ -143,6 +144,7 @@ class RegistrationBase(HasCore):
         path = "/v1/services:register"
         response = yield from self._core.change(path, self._body, one_try=one_try)
         self._token = int(response["token"])
+        self._revision = int(response["header"]["revision"])
         self._is_missing = False
         self._report_drain(response["health"])
 
@@ -151,14 +153,17 @@ class RegistrationBase(HasCore):
             self._core.deliver_later(_DEREGISTER, self._deregistration())
 
     def _supersede_earlier(self) -> None:
-        """Ends this process's earlier registration of the instance, which would else stand by."""
+        """Ends this process's earlier registration of the instance, which would else stand by. Two
+        responses may arrive in any order, so the revisions decide which one is earlier."""
         core = self._core
         key = (self._pid, core.cluster, core.namespace_name, self.service, self.instance)
-        earlier = _own_registrations.get(key)
-        _own_registrations[key] = self
+        other = _own_registrations.setdefault(key, self)
+        if other is self or other._has_ended:
+            _own_registrations[key] = self
+            return
 
-        if earlier is not None and not earlier._has_ended:
-            earlier._is_superseded = earlier._has_ended = True
+        earlier, _own_registrations[key] = sorted((other, self), key=lambda one: one._revision)
+        earlier._is_superseded = earlier._has_ended = True
 
     def _heartbeat(self) -> Flow[None]:
         """Reports the health, and tries each member once. Raises `FencedError` only if a newer

@@ -57,6 +57,7 @@ T = TypeVar("T")
 File = Union[str, "os.PathLike[str]"]
 
 MAGIC = b"tenure-config 1\n"
+NO_VERSION_MAGIC = b"tenure-no-config 1\n"
 # A shorter try at the end of a start would time out, and hide the real reason.
 LAST_TRY_MIN = 0.3
 
@@ -238,7 +239,13 @@ class SettingsSubscription(WatchedSubscription[T]):
 
     def _use_last_known(self) -> Optional[Version]:
         """Takes the value from the file, if the program accepts it. Returns what the file has."""
-        version = None if self._file is None else _load(self._file, self.name)
+        if self._file is None:
+            return None
+
+        version = _load(self._file, self.name)
+        if version is None and os.path.exists(self._file):
+            message = "%s is ignored: it is unreadable, damaged, or belongs to other settings"
+            log.warning(message, self._file)
         if version is not None and version != NO_VERSION:
             with contextlib.suppress(Exception):
                 self._use(version, self._value_of(version))
@@ -322,9 +329,14 @@ def _forget_no_version(file: File, key: str) -> None:
             os.remove(os.path.realpath(file))
 
 
+def _text(key: str, version: Version) -> bytes:
+    magic = NO_VERSION_MAGIC if version == NO_VERSION else MAGIC
+    return magic + f"{version.number}\n{version.revision}\n{key}\n".encode() + version.content
+
+
 def _store(file: File, key: str, version: Version) -> None:
     """Replaces the file atomically."""
-    text = MAGIC + f"{version.number}\n{version.revision}\n{key}\n".encode() + version.content
+    text = _text(key, version)
     path = os.path.realpath(file)
     handle, beside = tempfile.mkstemp(
         dir=os.path.dirname(path), prefix=os.path.basename(path) + "."
@@ -363,8 +375,10 @@ def _load(file: File, key: str) -> Optional[Version]:
             checksum, _, text = stored.read().partition(b"\n")
     except OSError:
         return None
-    if checksum != hashlib.sha256(text).hexdigest().encode() or not text.startswith(MAGIC):
+    if checksum != hashlib.sha256(text).hexdigest().encode():
         return None
+    if not text.startswith(MAGIC):
+        return NO_VERSION if text == _text(key, NO_VERSION) else None
 
     number, revision, rest = text[len(MAGIC) :].split(b"\n", 2)
     key_line = key.encode() + b"\n"

@@ -607,9 +607,7 @@ impl<'a> Caller<'a> {
 
     fn txn(&self, txn: &Txn) -> Result<(), RuleError> {
         self.logged_in()?;
-        txn.requires
-            .iter()
-            .try_for_each(|lock| self.may(Kind::Locks, Verb::Read, NameSet::One(&lock.name)))?;
+        txn.requires.iter().try_for_each(|lock| self.may_require_lock(&lock.name))?;
         self.compares_and_ops(&txn.compares, &txn.then, &txn.otherwise)?;
         // The reply is remembered in the namespace, and uses its quota.
         if txn.request.is_some() { self.require_namespace_access() } else { Ok(()) }
@@ -842,12 +840,26 @@ impl<'a> Caller<'a> {
         !owner.is_empty() && owner != self.user
     }
 
+    /// Clients require a lock in each write of its holder, and taking a lock reveals as much as
+    /// that. So from cluster version 2 on, either permission is enough.
+    fn may_require_lock(&self, name: &[u8]) -> Result<(), RuleError> {
+        let may_take = matches!(self.allowed, AccessLevel::Only(permissions) if permissions.covers(
+            (self.namespace, Kind::Locks, Verb::Write),
+            name,
+            Some(&[name, &[0]].concat()),
+        ));
+        if may_take && self.machine.cluster_version >= 2 {
+            return Ok(());
+        }
+        self.may(Kind::Locks, Verb::Read, NameSet::One(name))
+    }
+
     /// A condition reveals the state of its object, so it needs the permission to read that.
     fn condition(&self, condition: &Condition) -> Result<(), RuleError> {
         let read = |kind, name: &[u8]| self.may(kind, Verb::Read, NameSet::One(name));
         match condition {
             Condition::SessionAlive(_) => self.logged_in(),
-            Condition::LockHeld(lock) => read(Kind::Locks, &lock.name),
+            Condition::LockHeld(lock) => self.may_require_lock(&lock.name),
             Condition::NotDone(name) => read(Kind::Idempotency, name.scope.as_bytes()),
             Condition::ReceiptValid(receipt) => self.job(Verb::Read, receipt.id),
             Condition::AttemptValid(held) => read(Kind::Idempotency, held.name.scope.as_bytes()),

@@ -14,7 +14,6 @@ use crate::tables::schema::{
     CheckDeadline, Instance, Object, ObjectKey, Service, instance_name, instance_parts,
 };
 use crate::types::*;
-use crate::watched::WatchedValue;
 
 const WAIT_MAX_MS: u64 = 20_000;
 
@@ -237,10 +236,8 @@ impl Machine {
         // The guard adds and removes critical instances that have not changed.
         let may_have_been_guarded = || {
             let earlier = self.ring.record_at(key.native_key().as_bytes(), after);
-            !matches!(
-                earlier.and_then(WatchedValue::of),
-                Some(WatchedValue::Object(Object::Service(it))) if it.guarded.is_none()
-            )
+            let earlier = earlier.and_then(|record| Object::from_record(record.value()));
+            !matches!(earlier, Some(Object::Service(it)) if it.guarded.is_none())
         };
         let critical = self.objects.indexes.instances.counts(&key)[Health::Critical as usize];
         if service.guarded.is_some() || (critical > 0 && may_have_been_guarded()) {
