@@ -191,7 +191,18 @@ func (r Registry) Register(
 		body: body, ttl: o.ttl, stopped: make(chan struct{}), renewNow: make(chan chan<- error),
 	}
 	registration.health.Store(&healthReport{health: HealthPassing})
-	if err := registration.register(ctx, 0); err != nil {
+
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+
+	// A call that is cut off may leave a listed instance, which nobody could deregister.
+	registering, cancel := r.client.releaseContext(ctx)
+	defer cancel()
+	if err := registration.register(registering, 0); err != nil {
+		if failed := (*failure)(nil); errors.As(err, &failed) && ctx.Err() != nil {
+			failed.ended = ctx.Err()
+		}
 		return nil, err
 	}
 

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -52,6 +53,29 @@ func TestOverlappingRegistrationsLeaveNothingBehind(t *testing.T) {
 		check(t, registration.Deregister(t.Context()))
 	}
 
+	if left := find(t, service); len(left) > 0 {
+		t.Fatal(left)
+	}
+}
+
+func TestAShutdownDuringRegisterCanStillDeregister(t *testing.T) {
+	t.Parallel()
+	ctx, shutDown := context.WithCancel(t.Context())
+	defer shutDown()
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
+		if call == "services:register" {
+			shutDown()
+		}
+		return ""
+	}))
+	service := unique()
+
+	registration, err := client.Registry().Register(ctx, service, "10.0.0.7", 8080, TTL(time.Hour))
+	check(t, err)
+	check(t, registration.Deregister(ctx))
+
+	_, err = client.Registry().Register(ctx, service, "10.0.0.7", 8080, TTL(time.Hour))
+	wants(t, err, context.Canceled)
 	if left := find(t, service); len(left) > 0 {
 		t.Fatal(left)
 	}
