@@ -25,8 +25,9 @@ pub(crate) type Tenant = Option<Arc<str>>;
 
 #[derive(Default)]
 pub(crate) struct JobIndex {
-    /// The jobs of each queue, by the queue's number.
-    queues: Map<u64, QueueJobs>,
+    /// The jobs of each queue, by the queue's number. Boxed, because numbers only grow, which
+    /// leaves the map's nodes half empty.
+    queues: Map<u64, Box<QueueJobs>>,
     /// The queues by number.
     names: Map<u64, ObjectKey>,
     /// The merge keys in use, as (queue number, key, job id). A new job with such a key may
@@ -221,7 +222,7 @@ const FIRST_ID: JobId = JobId { revision: 0, index: 0 };
 
 impl JobIndex {
     pub(crate) fn of_queue(&self, queue: u64) -> Option<&QueueJobs> {
-        self.queues.get(&queue)
+        self.queues.get(&queue).map(Box::as_ref)
     }
 
     pub(crate) fn counts(&self) -> [u64; JOB_STATES.len()] {
@@ -281,7 +282,7 @@ impl JobIndex {
     /// All queues: first those with jobs or settings, oldest first, and then the idle ones.
     pub(crate) fn by_importance(&self) -> impl Iterator<Item = (&ObjectKey, &QueueJobs)> {
         let numbers = self.in_use.iter().chain(self.idle.iter().map(|(_, number)| number));
-        numbers.filter_map(|number| Some((self.names.get(number)?, self.queues.get(number)?)))
+        numbers.filter_map(|number| Some((self.names.get(number)?, self.of_queue(*number)?)))
     }
 
     pub(crate) fn queue_count(&self) -> usize {
@@ -380,7 +381,7 @@ impl JobIndex {
         if let Some(old) = old
             && new.is_none()
             && !self.names.contains_key(&old.queue)
-            && self.queues.get(&old.queue).is_some_and(QueueJobs::is_empty)
+            && self.of_queue(old.queue).is_some_and(QueueJobs::is_empty)
         {
             self.queues.remove(&old.queue);
         }
