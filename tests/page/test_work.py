@@ -171,7 +171,7 @@ def test_a_job_whose_step_was_renamed_is_a_problem_until_it_is_continued(member,
     actions(page).get_by_text("Continue").click()
     submit(page)
     expect(page.get_by_role("dialog")).to_contain_text("1 job will continue.")
-    until(lambda: member.get("jobs", id=job["id"])["job"]["state"] == "ready", "the job is ready")
+    until(lambda: member.call("jobs:get", id=job["id"])["job"]["state"] == "ready", "the job is ready")
 
 
 def test_a_charged_dead_job_stays_and_shows_its_failure_and_dropped_values(member, browser, shot):

@@ -181,6 +181,7 @@ def checkout(shop, key, work=lambda: None):
     shop.call("queues:nack", id=job["id"], token=job["token"], reason="the bank did not respond", delay_ms=1)
     work()
     job = receive_checkout(shop, "worker-2")
+    ask_for_step(shop, job, "stock")  # a replay
     for name in ("charge", "mail"):
         run(job, name, result={})
     shop.call("queues:ack", receipts=[{"id": job["id"], "token": job["token"], "result": "paid"}])
@@ -192,10 +193,15 @@ def receive_checkout(shop, worker):
     return until(lambda: shop.call("queues:receive", **request)["jobs"], "a checkout job")[0]
 
 
+def ask_for_step(shop, job, name, **more):
+    """Returns the fields that identify the step, and the response."""
+    step = {"scope": job["step_scope"], "key": f"{name}@{job['effect_key']}"}
+    return step, shop.call("idempotency:begin", **step, job_id=job["id"], job_token=job["token"], **more)
+
+
 def begin_step(shop, job, name, **more):
     """Returns the fields that identify the step's attempt."""
-    step = {"scope": job["step_scope"], "key": f"{name}@{job['effect_key']}"}
-    reply = shop.call("idempotency:begin", **step, job_id=job["id"], job_token=job["token"], **more)
+    step, reply = ask_for_step(shop, job, name, **more)
     return {**step, "attempt": reply["granted"]["attempt"]}
 
 
