@@ -133,7 +133,7 @@ func TestKeysAndValuesMayBeBytes(t *testing.T) {
 	all, err := client.List(ctx, "bytes/")
 	check(t, err)
 	if len(all) != 1 || all[0].Key != "bytes/\xff" || all[0].Value != "\x00\xfe" {
-		t.Fatalf("%q", all)
+		t.Fatalf("%#v", all)
 	}
 	check(t, client.Delete(ctx, "bytes/\xff"))
 	_, err = client.Get(ctx, "bytes/\xff")

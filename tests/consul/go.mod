@@ -1,6 +1,6 @@
 module tenure.dev/tests/consul
 
-go 1.26.7
+go 1.27
 
 require github.com/hashicorp/consul/api v1.34.5
 

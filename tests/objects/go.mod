@@ -1,6 +1,6 @@
 module tenure.dev/tests/objects
 
-go 1.26.0
+go 1.27
 
 tool github.com/versity/versitygw/cmd/versitygw
 

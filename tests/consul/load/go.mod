@@ -1,6 +1,6 @@
 module tenure.dev/tests/consul/load
 
-go 1.26.0
+go 1.27
 
 require tenure.dev/tests v0.0.0
 

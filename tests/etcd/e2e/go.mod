@@ -1,6 +1,6 @@
 module tenure.dev/tests/etcd/e2e
 
-go 1.26.0
+go 1.27
 
 // The tests of this module are built by main.go. `go mod tidy` does not see that, and would drop what they need.
 require go.etcd.io/etcd/tests/v3 v3.7.3

@@ -1,8 +1,8 @@
 module tenure.dev/tests/mishaps/stripe
 
-go 1.24
+go 1.27
 
-require github.com/stripe/stripe-go/v85 v85.0.0
+require github.com/stripe/stripe-go/v85 v85.2.0
 
 require tenure v0.0.0 // indirect
 
