@@ -78,14 +78,12 @@ func startLoop(t *testing.T, w *Worker) *slots {
 	loop := newReceiveLoop(w, t.Context(), new(handover))
 
 	var running sync.WaitGroup
-	running.Add(1)
-	go func() {
-		defer running.Done()
+	running.Go(func() {
 		if err := loop.run(t.Context()); err != nil {
 			t.Errorf("the loop ended with %v", err)
 		}
 		loop.slots.awaitIdle()
-	}()
+	})
 	t.Cleanup(running.Wait)
 	return loop.slots
 }

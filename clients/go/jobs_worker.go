@@ -352,8 +352,7 @@ func (w *Worker) sendLateOutcome(ctx context.Context, job *Job, late <-chan hand
 func (w *Worker) report(err error, job *Job) {
 	log := func(message string, err error) {
 		details := job.logFields("attempt", job.Attempt, "error", err)
-		var panicked *PanicError
-		if errors.As(err, &panicked) && panicked != nil {
+		if panicked, ok := errors.AsType[*PanicError](err); ok && panicked != nil {
 			details = append(details, "stack", panicked.Stack)
 		}
 		w.client.log.Error(message, details...)
@@ -442,8 +441,7 @@ func (w *Worker) outcomeCall(job *Job, err error) (call string, body Fields) {
 
 	body = job.receipt()
 	body["reason"] = shortReason(err)
-	var decision verdict
-	if errors.As(err, &decision) {
+	if decision, ok := errors.AsType[verdict](err); ok {
 		maps.Copy(body, decision.how)
 	}
 

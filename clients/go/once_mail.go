@@ -53,8 +53,7 @@ func sendMail(ctx context.Context, address string, auth smtp.Auth, from string, 
 	if _, err = data.Write(message); err == nil {
 		err = data.Close()
 	}
-	var reply *textproto.Error
-	if errors.As(err, &reply) && reply.Code >= 400 {
+	if reply, ok := errors.AsType[*textproto.Error](err); ok && reply.Code >= 400 {
 		return unsentMailError{err}
 	}
 	if err != nil {

@@ -164,9 +164,7 @@ func TestAnEffectHappensOnceAcrossCallers(t *testing.T) {
 	client, runs := connect(t), atomic.Int32{}
 	var all sync.WaitGroup
 	for range 10 {
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			done, err := client.Once(t.Context(), Effect{"type": "welcome", "to": "a,b=c%"}, func(context.Context, Attempt) (string, error) {
 				runs.Add(1)
 				time.Sleep(50 * time.Millisecond)
@@ -175,7 +173,7 @@ func TestAnEffectHappensOnceAcrossCallers(t *testing.T) {
 			if err != nil || done.Result != "message 55" {
 				t.Error(done, err)
 			}
-		}()
+		})
 	}
 	all.Wait()
 	if runs.Load() != 1 {

@@ -292,8 +292,7 @@ func (f *failure) Error() string {
 
 // withCallName makes an error name the function that the user called, instead of the API call.
 func withCallName(call string, err error) error {
-	var f *failure
-	if errors.As(err, &f) {
+	if f, ok := errors.AsType[*failure](err); ok {
 		f.call = call
 	}
 	return err

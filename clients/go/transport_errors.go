@@ -233,8 +233,7 @@ func invalid(format string, args ...any) error {
 
 // isRetryable reports whether the same call may succeed later.
 func isRetryable(err error) bool {
-	var refused *RefusedError
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[*RefusedError](err); ok {
 		return refused.Retryable
 	}
 	return errors.Is(err, ErrUnknown) || errors.Is(err, ErrUnavailable)

@@ -211,8 +211,7 @@ func finalRefusal(err error) *RefusedError {
 
 // isTransient reports whether the cause of a failed try may end without a change of configuration.
 func isTransient(err error) bool {
-	var unexpected unexpectedResponseError
-	if errors.As(err, &unexpected) {
+	if unexpected, ok := errors.AsType[unexpectedResponseError](err); ok {
 		return unexpected.status >= http.StatusInternalServerError
 	}
 

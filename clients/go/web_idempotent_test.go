@@ -225,15 +225,13 @@ func TestFiftyClicksAreOnePayment(t *testing.T) {
 	}, Wait(0))
 	var all sync.WaitGroup
 	for range 50 {
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			if status, body, _ := s.ask(t, "/pay", "ann", "clicks", ""); status == 409 {
 				refusals <- true
 			} else if body != "paid" {
 				t.Error(status, body)
 			}
-		}()
+		})
 	}
 	all.Wait()
 	if s.runs.Load() != 1 {

@@ -140,8 +140,7 @@ func TestAStoredDeclineRestocksEvenAfterACrash(t *testing.T) {
 	charge, restock := bank.charge, done.step("restock", "")
 	checkout := func(ctx context.Context, job *tenure.Job) (string, error) {
 		_, err := tenure.Step(ctx, job, "charge", charge, tenure.Retry, tenure.FailsWith(ErrDeclined))
-		var failure *tenure.FailedError
-		if errors.As(err, &failure) {
+		if _, declined := errors.AsType[*tenure.FailedError](err); declined {
 			_, err = tenure.Step(ctx, job, "restock", restock, tenure.Retry)
 			return "declined", err
 		}

@@ -44,8 +44,7 @@ func TestADeclaredFailureIsStored(t *testing.T) {
 	charge := bank.charge
 	example := func() error {
 		_, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Scope("charge"), tenure.Retry, tenure.FailsWith(ErrDeclined))
-		var failure *tenure.FailedError
-		if errors.As(err, &failure) {
+		if failure, ok := errors.AsType[*tenure.FailedError](err); ok {
 			fmt.Println("declined:", failure.Message)
 			return nil
 		}

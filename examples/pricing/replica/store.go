@@ -147,8 +147,7 @@ func (s *store) fenced(
 
 // markRefusal marks the errors of Tenure's guards, which a retry with the same token cannot fix.
 func markRefusal(err error) error {
-	var refusal *pgconn.PgError
-	if errors.As(err, &refusal) && strings.HasPrefix(refusal.Code, "TN") {
+	if refusal, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(refusal.Code, "TN") {
 		return fmt.Errorf("%w: %w", errRefusedByGuard, err)
 	}
 	return err

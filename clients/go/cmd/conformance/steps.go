@@ -195,8 +195,7 @@ func (s step) applyCatch(ctx context.Context, c *tenure.Client, value any, err e
 		return value, err
 	}
 
-	var failed *tenure.FailedError
-	if errors.As(err, &failed) {
+	if failed, ok := errors.AsType[*tenure.FailedError](err); ok {
 		return response{"type": failed.Type, "message": failed.Message, "code": failed.Code}, nil
 	}
 	c.Put(ctx, "compensated", "yes")

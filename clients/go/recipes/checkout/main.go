@@ -38,8 +38,7 @@ func (s shop) checkout(ctx context.Context, job *tenure.Job) (string, error) {
 		_, err := world.Pay(ctx, step.EffectKey, order)
 		return struct{}{}, err
 	}, tenure.Retry, tenure.FailsWith(world.IsDeclined))
-	var declined *tenure.FailedError
-	if errors.As(err, &declined) {
+	if _, declined := errors.AsType[*tenure.FailedError](err); declined {
 		_, err = tenure.Step(ctx, job, "restock", func(ctx context.Context, _ tenure.Attempt) (struct{}, error) {
 			return struct{}{}, stock.GiveBack(ctx, order, 1)
 		}, tenure.Retry)

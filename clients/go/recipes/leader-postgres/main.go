@@ -29,8 +29,7 @@ func main() {
 	err = client.RunAsLeader(ctx, "pricing", func(ctx context.Context, leader *tenure.Lock) error {
 		for ; ctx.Err() == nil; time.Sleep(500 * time.Millisecond) {
 			err := setPrices(ctx, db, leader.Token())
-			var refusal *pgconn.PgError
-			if errors.As(err, &refusal) && strings.HasPrefix(refusal.Code, "TN") {
+			if refusal, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(refusal.Code, "TN") {
 				return err // the guard has refused the write, so a retry cannot help
 			}
 			if err != nil {

@@ -33,6 +33,6 @@ func Pay(ctx context.Context, effectKey, order string) (string, error) {
 }
 
 func IsDeclined(err error) bool {
-	var declined *stripe.CardError
-	return errors.As(err, &declined)
+	_, declined := errors.AsType[*stripe.CardError](err)
+	return declined
 }
