@@ -2,7 +2,7 @@
 #
 # It has the same user, ports and data directory as the smaller image of `cargo xtask dist`.
 
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 # `quick` builds in a third of the time, but its server is five to ten times slower.
 ARG PROFILE=release
 WORKDIR /source

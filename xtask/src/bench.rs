@@ -1,7 +1,7 @@
 //! Runs the benchmarks against a `--release` build, which is what most users get. To measure
 //! another server, begin the arguments with `--tenure FILE`.
 
-use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_11, REDIS};
+use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, REDIS};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
@@ -20,11 +20,11 @@ pub(crate) const PROOFS: &[Suite] = &[
     }),
     crate::dist::STORE_FAULTS,
     suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
-    suite("dbos", &[PYTHON_3_11, POSTGRESQL], "", |t, args| {
+    suite("dbos", &[PYTHON, POSTGRESQL], "", |t, args| {
         let (server, args) = tools::chosen_server(t, args)?;
         t.with("TENURE", &server).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
     }),
-    suite("jobs", &[PYTHON_3_11, NODE, GO, POSTGRESQL, REDIS], "", jobs),
+    suite("jobs", &[PYTHON, NODE, GO, POSTGRESQL, REDIS], "", jobs),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| {
         in_rounds(|| measure(t, "peers", args))
     }),

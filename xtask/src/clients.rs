@@ -1,6 +1,6 @@
 //! Test suites for this repository's clients and its web page.
 
-use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON, PYTHON_3_12};
+use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON};
 use crate::run::{Result, Runner, is_update, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
@@ -93,7 +93,7 @@ pub(crate) const PYTHON_CLIENT: Suite =
     });
 
 pub(crate) const PYTHON_FRAMEWORKS: Suite =
-    suite("own-clients/python-frameworks", &[PYTHON_3_12], "-n 2", |t, args| {
+    suite("own-clients/python-frameworks", &[PYTHON], "-n 2", |t, args| {
         let pytest = tools::other_frameworks(t)? + "/bin/pytest";
         let files = ["-o", "python_files=test_web*.py test_brokers.py"];
         with_member(t, "clients/python")?.run(&pytest, "-q", &[&files[..], args].concat())

@@ -6,8 +6,8 @@
 
 use crate::clients::with_member;
 use crate::needs::{
-    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON,
-    PYTHON_3_11, QEMU, ROOT, SHELLCHECK, SYSTEMD, XZ,
+    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON, QEMU,
+    ROOT, SHELLCHECK, SYSTEMD, XZ,
 };
 use crate::pgo;
 use crate::run::{Result, Runner, path, search_path};
@@ -23,11 +23,9 @@ const FLAGS: &str = "-C target-feature=+crt-static --cfg getrandom_backend=\"lin
                      -C force-unwind-tables=no";
 
 pub(crate) const TASKS: &[Suite] = &[
-    suite("dist", &[PYTHON_3_11, NODE, GIT, XZ], "x86_64 aarch64", make).wanting(&[ARM64_COMPILER]),
+    suite("dist", &[PYTHON, NODE, GIT, XZ], "x86_64 aarch64", make).wanting(&[ARM64_COMPILER]),
     suite("pgo", &[], "", server_alone),
-    suite("stamp", &[PYTHON_3_11, GIT, GO], "", |t, args| {
-        t.run(&path("packaging/stamp"), "", args)
-    }),
+    suite("stamp", &[PYTHON, GIT, GO], "", |t, args| t.run(&path("packaging/stamp"), "", args)),
     suite("smoke", &[], "", smoke),
     suite("workflows", &[GO, GIT, SHELLCHECK], "", |t, args| {
         t.run(&tools::actionlint(t)?, "", args)
@@ -38,7 +36,7 @@ pub(crate) const TASKS: &[Suite] = &[
 ];
 
 pub(crate) const PROOFS: &[Suite] = &[
-    suite("crates", &[PYTHON_3_11, GIT, GO], "", |t, args| match args {
+    suite("crates", &[PYTHON, GIT, GO], "", |t, args| match args {
         [binary] => test_clients(t, binary, &["rust"]),
         _ => test_clients(t, &ours(t, "tenure")?, &["rust"]),
     }),
@@ -70,11 +68,8 @@ fn prove_chart(t: &Runner, args: &[&str]) -> Result {
 
 /// Installs every package into an empty system or project, and tests it there. `--quick` skips the
 /// checks with tools of other projects.
-pub(crate) const PACKAGES: Suite = suite(
-    "packages",
-    &[PYTHON_3_11, NODE, GO, GIT, IP, XZ, SYSTEMD, ROOT],
-    "--quick",
-    |t, args| {
+pub(crate) const PACKAGES: Suite =
+    suite("packages", &[PYTHON, NODE, GO, GIT, IP, XZ, SYSTEMD, ROOT], "--quick", |t, args| {
         let clients = ["python", "typescript", "go"];
         let server = |args| t.run(&path("packaging/test"), "", args);
         match args {
@@ -92,8 +87,7 @@ pub(crate) const PACKAGES: Suite = suite(
                 }
             }
         }
-    },
-);
+    });
 
 /// Evaluates the alert rules and the queries of the Grafana dashboard.
 pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], "", |t, args| {

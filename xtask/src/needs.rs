@@ -51,7 +51,8 @@ pub(crate) const JAVA: Need =
     need("Java and Maven", "command -v javac && command -v mvn", "default-jdk-headless maven");
 pub(crate) const NGINX: Need = need("nginx", "command -v nginx", "nginx-light");
 pub(crate) const NODE: Need =
-    need("Node", "command -v npm && node --version | grep -E '^v[2-9][0-9]'", "npm").at_least("20");
+    need("Node", "command -v npm && node --version | grep -E '^v(2[6-9]|[3-9][0-9])'", "")
+        .at_least("26");
 pub(crate) const OPENSSL: Need = need("openssl", "command -v openssl", "openssl");
 pub(crate) const PGBOUNCER: Need =
     need("PgBouncer", "command -v pgbouncer || ls /usr/sbin/pgbouncer", "pgbouncer");
@@ -64,13 +65,9 @@ pub(crate) const PROTOC: Need = need(
     "command -v protoc && ls /usr/include/google/protobuf/descriptor.proto",
     "protobuf-compiler libprotobuf-dev",
 );
-pub(crate) const PYTHON: Need = need("Python", "python3 -c 'import ensurepip'", "python3-venv");
-pub(crate) const PYTHON_3_11: Need =
-    need("Python", "python3 -c 'import ensurepip, tomllib'", "python3-venv").at_least("3.11");
-/// Python 3.12, for Django 6. The environment variable lets pyenv find a version that is installed
-/// but not selected.
-pub(crate) const PYTHON_3_12: Need =
-    need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
+pub(crate) const PYTHON: Need =
+    need("Python", "python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 15)'", "")
+        .at_least("3.15");
 pub(crate) const QEMU: Need = need("QEMU", "command -v qemu-aarch64", "qemu-user");
 pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
 pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");

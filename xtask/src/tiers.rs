@@ -6,7 +6,7 @@
 //!
 //! The table at the end of a run shows the CPU time of each suite. Decide from it what goes where.
 
-use crate::needs::{GO, JAVA, NODE, Need, PYTHON, PYTHON_3_12};
+use crate::needs::{GO, JAVA, NODE, Need, PYTHON};
 use crate::run::{Result, Runner};
 use crate::suite::{Session, Suite, suite};
 use crate::tools::{self, Install, build_go, jars, node_modules};
@@ -196,7 +196,7 @@ const SECOND_DOWNLOADS: &[Download] = &[
     (&GO, "etcd", tools::etcd),
     (&PYTHON, "etcd3", tools::etcd3),
     (&PYTHON, "etcd3-py", tools::etcd3_py),
-    (&PYTHON_3_12, "other versions of web frameworks", tools::other_frameworks),
+    (&PYTHON, "other versions of web frameworks", tools::other_frameworks),
     (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/etcd/clients/java")),
     (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
     (&NODE, "etcd3", |t| node_modules(t, "tests/etcd/clients/node")),

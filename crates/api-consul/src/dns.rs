@@ -232,8 +232,12 @@ fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
     if question.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    *reply.opt_mut() =
-        question.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version: 0 });
+    *reply.opt_mut() = question.opt().map(|_| OPT {
+        opt_codes: Vec::new(),
+        udp_packet_size: 4_096,
+        version: 0,
+        flags: 0,
+    });
     reply
 }
 

@@ -257,13 +257,8 @@ pub fn dedicated_server(
 
 /// The value of [`LAN_HEADER`].
 pub fn datacenter_digest(datacenter: &str) -> String {
-    format!(
-        "{:x}",
-        <sha2::Sha256 as sha2::Digest>::digest(format!(
-            "tenure lan {} ",
-            datacenter.to_lowercase()
-        ))
-    )
+    let text = format!("tenure lan {} ", datacenter.to_lowercase());
+    hex::encode(<sha2::Sha256 as sha2::Digest>::digest(text))
 }
 
 /// Keeps the rows of an object that match the `filter` in a URL's query. `None` if that fails.

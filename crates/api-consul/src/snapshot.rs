@@ -245,7 +245,7 @@ fn archive(state: &[u8], index: u64, term: u64, budget: &mut RequestBudget) -> i
 }
 
 fn sum_line(name: &str, digest: Sha256) -> String {
-    format!("{:x}  {name}", digest.finalize())
+    format!("{}  {name}", hex::encode(digest.finalize()))
 }
 
 fn too_large_state() -> ConsulError {

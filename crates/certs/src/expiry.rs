@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use crate::{CertInfo, key, own_chain, read};
+use crate::{CertInfo, crypto_provider, key, own_chain, read};
 
 /// The files that an operator has supplied for one port.
 #[derive(Debug)]
@@ -59,7 +58,7 @@ impl CertFiles {
         if let Some((cert, key_file)) = &self.pair {
             let chain = own_chain(cert, &read(cert).ok()?).ok()?;
             let key = key(key_file, &read(key_file).ok()?).ok()?;
-            CertifiedKey::from_der(chain, key, &ring::default_provider()).ok()?;
+            CertifiedKey::from_der(chain, key, &crypto_provider()).ok()?;
             times.push((cert.clone(), times_in(cert)?.min()?));
         }
 

@@ -183,7 +183,7 @@ fn key_pair(secret: &ClusterSecret) -> Option<KeyPair> {
     let scalar = (0..u8::MAX).find_map(|n| p256::SecretKey::from_slice(&number(n)).ok())?;
 
     let public =
-        p256::elliptic_curve::sec1::ToEncodedPoint::to_encoded_point(&scalar.public_key(), false);
+        p256::elliptic_curve::sec1::ToSec1Point::to_sec1_point(&scalar.public_key(), false);
     let der = [&HEAD[..], scalar.to_bytes().as_slice(), &BETWEEN, public.as_bytes()].concat();
     // Loading fails if the private and public key do not match.
     KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &PKCS_ECDSA_P256_SHA256)

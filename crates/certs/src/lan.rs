@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tenure_machine::MemberId;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::version::TLS13;
@@ -39,7 +38,7 @@ impl LanTls {
     /// Configures both sides of mutual TLS, with one certificate from the secret's authority.
     fn build(secret: &ClusterSecret) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
         let authority = Authority::of(secret)?;
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(crate::crypto_provider());
         // An expiry would protect nothing, and would shut out a node whose clock is wrong.
         let (certificate, key) = authority.certificate(MemberId(0), Duration::ZERO, TIME_MAX)?;
         let roots = roots(&[authority.key]);

@@ -24,8 +24,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use der::asn1::AnyRef;
-use der::{Decode as _, Reader as _, SliceReader, Tag, Tagged as _};
+use der::{Decode as _, Reader as _, SliceReader, Tag, TagNumber, Tagged as _};
 use tokio_rustls::rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
@@ -42,6 +43,12 @@ pub use self::issue::{CertFiles, Certs, CertsError, Role};
 /// The DER object identifiers of the common name and the subject alternative names.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
+
+/// The cryptography of all TLS connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but needs only a C compiler")]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
 
 /// Parses the certificates in a PEM file, in file order.
 pub fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -383,7 +390,7 @@ struct CertFields<'a> {
 
 impl<'a> CertFields<'a> {
     fn of(certificate: &'a [u8]) -> Option<Self> {
-        const EXTENSIONS: u8 = 0xa3;
+        const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
         let fields = signed_fields(certificate)?;
         // Skip the version field, which is absent in version 1.
         let start = fields.iter().position(|field| field.tag() == Tag::Integer)?;
@@ -393,7 +400,7 @@ impl<'a> CertFields<'a> {
         let [serial, issuer, validity, subject] =
             [serial, issuer, validity, subject].map(|field| field.value());
         let extensions =
-            rest.iter().find(|field| field.tag().octet() == EXTENSIONS).map(|field| field.value());
+            rest.iter().find(|field| field.tag() == EXTENSIONS).map(|field| field.value());
         Some(Self {
             serial,
             issuer,
@@ -439,11 +446,12 @@ pub fn server_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'stati
 }
 
 fn general_name(name: AnyRef<'_>) -> Option<String> {
-    const EMAIL: u8 = 0x81;
-    const DNS: u8 = 0x82;
-    const URI: u8 = 0x86;
-    const IP: u8 = 0x87;
-    match (name.tag().octet(), name.value()) {
+    const EMAIL: u32 = 1;
+    const DNS: u32 = 2;
+    const URI: u32 = 6;
+    const IP: u32 = 7;
+    let Tag::ContextSpecific { constructed: false, number } = name.tag() else { return None };
+    match (number.value(), name.value()) {
         (EMAIL | DNS | URI, text) => Some(String::from_utf8_lossy(text).into_owned()),
         (IP, &[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
         (IP, bytes) => <[u8; 16]>::try_from(bytes).ok().map(|ip| IpAddr::from(ip).to_string()),
@@ -682,9 +690,12 @@ mod tests {
         let all = [3000, 2000, 3000].map(self_signed);
         let (pinned, mut roots) = (all[..2].to_vec(), RootCertStore::empty());
         roots.add_parsable_certificates(pinned.clone());
-        let inner = tokio_rustls::rustls::server::WebPkiClientVerifier::builder(roots.into())
-            .build()
-            .unwrap();
+        let inner = tokio_rustls::rustls::server::WebPkiClientVerifier::builder_with_provider(
+            roots.into(),
+            crypto_provider().into(),
+        )
+        .build()
+        .unwrap();
         let verifier = ClientVerifier { inner, pinned, revoked: RevocationList::default() };
         assert_eq!(
             all.map(|it| verifier.verify_client_cert(&it, &[], UnixTime::now()).is_ok()),

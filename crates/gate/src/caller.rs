@@ -98,7 +98,7 @@ impl Caller {
     pub(crate) fn stored_name(&self) -> Option<Cow<'_, str>> {
         let name = self.name.as_deref()?;
         Some(if self.has_secret_name {
-            format!("basic sha256:{:.32x}", Sha256::digest(name)).into()
+            format!("basic sha256:{}", hex::encode(&Sha256::digest(name)[..16])).into()
         } else {
             name.into()
         })
@@ -312,6 +312,7 @@ mod tests {
         let other = caller(&[("authorization", &basic("ann:2"))]);
         assert_eq!((one.name.as_deref(), one.name == other.name), (Some("basic ann"), true));
         assert_ne!(one.proof, other.proof);
+        assert_eq!(one.stored_name().unwrap(), "basic sha256:b2ca2e2646781ce797ff4bc32960fefd");
 
         let jwt = |claims: &str| format!("Bearer e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims));
         let token = jwt(r#"{"iss":"https://id","sub":"7","exp":1}"#);

@@ -359,7 +359,7 @@ impl GateState {
     ) -> (Idempotent, Option<Idempotent>) {
         let site = site(&parts.headers);
         let scope = |owner: &str| self.scope(route, parts, format!("{site} {owner}"), address);
-        let content_owner = format!("content {}", hex(&content.digest[..16]));
+        let content_owner = format!("content {}", hex::encode(&content.digest[..16]));
         let second_record = |owner: &str, fingerprint: Fingerprint, retention: Duration| {
             let records = self.client.idempotent(scope(owner)).fingerprint(fingerprint);
             as_mark(records).retention(retention)
@@ -378,7 +378,7 @@ impl GateState {
             // An opaque token may change before the retry, so the content owns the main record. The
             // second one detects that this token reuses the key for other content.
             None => {
-                let token_owner = format!("token {}", hex(&caller.proof));
+                let token_owner = format!("token {}", hex::encode(caller.proof));
                 let second = second_record(&token_owner, content.clone(), route.key_retention);
                 (scope(&content_owner), Some(second))
             }
@@ -420,7 +420,7 @@ impl GateState {
         if scope.len() <= 1_024 {
             scope
         } else {
-            format!("{SCOPE_PREFIX}sha256:{}", hex(&Sha256::digest(&scope)))
+            format!("{SCOPE_PREFIX}sha256:{}", hex::encode(Sha256::digest(&scope)))
         }
     }
 
@@ -1520,9 +1520,4 @@ fn note(parts: &Parts) -> String {
 fn http_date(from_now: Duration) -> HeaderValue {
     let date = httpdate::fmt_http_date(SystemTime::now() + from_now);
     HeaderValue::from_str(&date).expect("a date is printable")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }

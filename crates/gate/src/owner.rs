@@ -143,7 +143,7 @@ fn digest(route: &Route, headers: &HeaderMap) -> String {
             digest.update(value);
         }
     }
-    format!("{:.16x}", digest.finalize())
+    hex::encode(&digest.finalize()[..8])
 }
 
 fn is_custom(name: &HeaderName) -> bool {
@@ -172,6 +172,11 @@ mod tests {
         let headers =
             headers.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
         digest(&Route::default(), &headers.collect())
+    }
+
+    #[test]
+    fn the_stored_digest_keeps_its_form() {
+        assert_eq!(owner(&[]), "e3b0c44298fc1c14");
     }
 
     #[test]

@@ -776,7 +776,6 @@ async fn maintain_peers(
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt as _;
     use tenure_machine::{Txn, v1};
     use tenure_runtime::Consistency;
 

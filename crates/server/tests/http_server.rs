@@ -1218,7 +1218,7 @@ async fn unconsumed_request_data_is_counted() {
         TcpStream::connect(server.address).await.unwrap().into_split();
     // The server closes the connection while the client is still sending. The client's write error
     // must not hide the server's last frame.
-    let (mut written, writer) = tokio::io::simplex(64 << 10);
+    let (mut written, writer) = tokio::io::duplex(64 << 10);
     tokio::spawn(async move {
         let _ = tokio::io::copy(&mut written, &mut to_server).await;
         tokio::io::copy(&mut written, &mut tokio::io::sink()).await

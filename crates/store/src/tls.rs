@@ -17,12 +17,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tenure_certs::ServerVerifier;
+use tenure_certs::crypto_provider;
 use tokio_postgres::config::SslMode;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
@@ -110,7 +110,7 @@ impl TlsSettings {
 
     /// Reads the files for one connection.
     pub(crate) fn client_config(&self) -> Result<ClientConfig, String> {
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(crypto_provider());
         let verifier = Verifier {
             trust: self.load_trust()?,
             checks_name: self.mode == Mode::VerifyFull,
@@ -175,7 +175,7 @@ impl TlsSettings {
         roots.add_parsable_certificates(anchors.iter().cloned());
 
         let mut builder =
-            WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
+            WebPkiServerVerifier::builder_with_provider(roots.into(), crypto_provider().into());
         if let Some(lists) = revocations {
             builder = builder.with_crls(lists).enforce_revocation_expiration();
         }
@@ -187,21 +187,21 @@ impl TlsSettings {
 }
 
 fn fields_of(certificate: &CertificateDer<'_>) -> Option<TbsCertificate> {
-    Some(Certificate::from_der(certificate).ok()?.tbs_certificate)
+    Some(Certificate::from_der(certificate).ok()?.tbs_certificate().clone())
 }
 
 fn is_valid_root(certificate: &CertificateDer<'_>) -> bool {
     let Some(fields) = fields_of(certificate) else { return false };
-    let from = fields.validity.not_before.to_unix_duration().as_secs();
-    let until = fields.validity.not_after.to_unix_duration().as_secs();
-    fields.issuer == fields.subject && (from..=until).contains(&UnixTime::now().as_secs())
+    let from = fields.validity().not_before.to_unix_duration().as_secs();
+    let until = fields.validity().not_after.to_unix_duration().as_secs();
+    fields.issuer() == fields.subject() && (from..=until).contains(&UnixTime::now().as_secs())
 }
 
 /// Whether a certificate is meant for TLS servers, with a key usage that `allows` accepts. Without
 /// these extensions, it may be used for anything.
 fn has_usage(fields: &TbsCertificate, allows: fn(&KeyUsage) -> bool) -> bool {
-    let Ok(usage) = fields.get::<KeyUsage>() else { return false };
-    let Ok(purposes) = fields.get::<ExtendedKeyUsage>() else { return false };
+    let Ok(usage) = fields.get_extension::<KeyUsage>() else { return false };
+    let Ok(purposes) = fields.get_extension::<ExtendedKeyUsage>() else { return false };
     usage.is_none_or(|(_, usage)| allows(&usage))
         && purposes.is_none_or(|(_, purposes)| purposes.0.contains(&ID_KP_SERVER_AUTH))
 }
@@ -215,17 +215,17 @@ fn may_serve(certificate: &CertificateDer<'_>) -> bool {
 
 fn may_issue(certificate: &CertificateDer<'_>) -> bool {
     let Some(fields) = fields_of(certificate) else { return false };
-    let is_authority = match fields.get::<BasicConstraints>() {
+    let is_authority = match fields.get_extension::<BasicConstraints>() {
         Ok(Some((_, constraints))) => constraints.ca,
         // A root of X.509 version 1 has no way to say so.
-        _ => fields.version == x509_cert::Version::V1,
+        _ => fields.version() == x509_cert::Version::V1,
     };
     is_authority && has_usage(&fields, KeyUsage::key_cert_sign)
 }
 
 /// How many intermediate authorities may follow a root, if it sets a limit.
 fn path_length_limit(root: &CertificateDer<'_>) -> Option<usize> {
-    let (_, constraints) = fields_of(root)?.get::<BasicConstraints>().ok()??;
+    let (_, constraints) = fields_of(root)?.get_extension::<BasicConstraints>().ok()??;
     constraints.path_len_constraint.map(usize::from)
 }
 
@@ -236,8 +236,8 @@ fn is_known_unrevoked(
 ) -> bool {
     let Some(root) = fields_of(root) else { return false };
     let mut lists =
-        lists.iter().filter_map(|list| Some(CertificateList::from_der(list).ok()?.tbs_cert_list));
-    let Some(list) = lists.find(|list| list.issuer == root.subject) else { return false };
+        lists.iter().filter_map(|list| Some(<CertificateList>::from_der(list).ok()?.tbs_cert_list));
+    let Some(list) = lists.find(|list| &list.issuer == root.subject()) else { return false };
 
     let is_current = list
         .next_update
@@ -246,7 +246,7 @@ fn is_known_unrevoked(
         .revoked_certificates
         .iter()
         .flatten()
-        .any(|entry| entry.serial_number == root.serial_number);
+        .any(|entry| &entry.serial_number == root.serial_number());
     is_current && !is_revoked
 }
 
@@ -259,7 +259,7 @@ fn revocation_lists(file: &Path) -> Result<Vec<CertificateRevocationListDer<'sta
 
     // rustls uses an issuer's first list, and libpq its newest.
     let issued_at = |list: &[u8]| {
-        Some(CertificateList::from_der(list).ok()?.tbs_cert_list.this_update.to_unix_duration())
+        Some(<CertificateList>::from_der(list).ok()?.tbs_cert_list.this_update.to_unix_duration())
     };
     lists.sort_by_cached_key(|list| issued_at(list));
     lists.reverse();

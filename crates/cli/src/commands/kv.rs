@@ -217,7 +217,7 @@ pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
         .set_if(args.limit > 0, |range| range.limit(args.limit));
     let range = if args.limit > 0 || args.count_only { range.await? } else { range.all().await? };
 
-    list_names::<v1::RangeReply>(&keys_of(&range.records), || match &range.records[..] {
+    let _ = list_names::<v1::RangeReply>(&keys_of(&range.records), || match &range.records[..] {
         _ if args.count_only => out!("{}", range.count),
         [record] if is_single_key && !args.keys_only => print_value(&record.value),
         records if args.keys_only => print_records(records, RecordParts::Keys),

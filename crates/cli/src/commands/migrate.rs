@@ -30,7 +30,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::commands::snapshot::{
-    NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, hex, with_timeout,
+    NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, with_timeout,
 };
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
@@ -205,7 +205,7 @@ fn bootstrap_from_etcd(
     }
 
     let directory = data_dir.display();
-    let sha256 = hex(&sum.sha256);
+    let sha256 = hex::encode(sum.sha256);
     let document = json!({
         "source": args.source,
         "data_dir": directory.to_string(),
@@ -222,7 +222,7 @@ fn bootstrap_from_etcd(
         "skipped": skipped,
         "member_id": member.0.to_string(),
         "cluster_id": cluster.to_string(),
-        "issuer_id": hex(&issuer),
+        "issuer_id": hex::encode(issuer),
     });
 
     show_document(name, document, || {
@@ -945,7 +945,7 @@ async fn bootstrap_from_zookeeper(
             "warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client"
         );
     }
-    let sha256 = hex(&sum.sha256);
+    let sha256 = hex::encode(sum.sha256);
     let document = json!({
         "source": args.source,
         "data_dir": directory.to_string(),
@@ -959,7 +959,7 @@ async fn bootstrap_from_zookeeper(
         "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(),
         "member_id": member.0.to_string(),
         "cluster_id": cluster.to_string(),
-        "issuer_id": hex(&issuer),
+        "issuer_id": hex::encode(issuer),
     });
 
     show_document(name, document, || {

@@ -601,7 +601,7 @@ async fn reconcile_all(
         print_unknown_page(&mut listing, &records, decided)?;
     }
 
-    listing.finish()?;
+    let _ = listing.finish()?;
     if output_format() == OutputFormat::Table {
         out!("decided {decided} of {count}");
     }

@@ -354,7 +354,7 @@ pub(crate) fn contents_document(machine: &Machine) -> Value {
         "index": position.index.0.to_string(),
         "term": position.term.0.to_string(),
         "cluster_id": machine.cluster().to_string(),
-        "issuer_id": hex(&machine.issuer()),
+        "issuer_id": hex::encode(machine.issuer()),
         "cluster_version": machine.cluster_version(),
         "keys": counts.keys.to_string(),
         "records": machine.record_count().to_string(),
@@ -408,7 +408,7 @@ pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
         ("revision", format!("{} (compacted up to {})", machine.revision(), machine.compacted())),
         ("log", format!("entry {} of term {}", position.index, position.term)),
         ("cluster", format!("{:016x}", machine.cluster())),
-        ("issuer", hex(&machine.issuer())),
+        ("issuer", hex::encode(machine.issuer())),
         (
             "records",
             format!("{} idempotency records{}", machine.record_count(), stored_records(machine)),
@@ -436,12 +436,12 @@ fn show(file: &Path, backup: &Backup) -> CommandResult {
     let mut document = contents_document(&backup.machine);
     document["file"] = file.display().to_string().into();
     document["bytes"] = backup.bytes.to_string().into();
-    document["sha256"] = hex(&backup.digest).into();
+    document["sha256"] = hex::encode(backup.digest).into();
     document["members"] = members.collect();
 
     let head = vec![
         ("file", format!("{}, {} bytes", file.display(), backup.bytes)),
-        ("sha256", hex(&backup.digest)),
+        ("sha256", hex::encode(backup.digest)),
     ];
     show_document(file.display(), document, || {
         print_fields(&[head, contents(&backup.machine)].concat())
@@ -454,10 +454,6 @@ fn modified_ms(file: &Path) -> u64 {
     written
         .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok())
         .map_or(0, |since_epoch| since_epoch.as_millis() as u64)
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 // ---- `tenure restore` ----
@@ -677,7 +673,7 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     let RestoredMember { member, cluster, revision, backup_revision, .. } = restored;
     let file = args.file.display();
     let directory = data_dir.display();
-    let issuer = hex(&restored.issuer);
+    let issuer = hex::encode(restored.issuer);
     let document = json!({
         "file": file.to_string(),
         "data_dir": directory.to_string(),

@@ -81,7 +81,7 @@ pub fn derive(parent: &str, step: &str) -> String {
     hash.update((parent.len() as u64).to_be_bytes());
     hash.update(parent);
     hash.update(step);
-    format!("d1-{:x}", hash.finalize())
+    format!("d1-{}", hex::encode(hash.finalize()))
 }
 
 mirror! {

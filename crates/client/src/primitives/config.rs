@@ -640,7 +640,7 @@ fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
         .into_bytes();
     text.extend_from_slice(&version.content);
     let mut new = NewFile::create(file)?;
-    writeln!(new, "{:x}", Sha256::digest(&text))?;
+    writeln!(new, "{}", hex::encode(Sha256::digest(&text)))?;
     new.write_all(&text)?;
     new.commit()
 }
@@ -651,7 +651,7 @@ fn load(file: &Path, key: &str) -> Option<ConfigVersion> {
     const CHECKSUM_LINE_LEN: usize = 65;
     let all = fs::read(file).ok()?;
     let (sum, text) = all.split_at_checked(CHECKSUM_LINE_LEN)?;
-    if sum != format!("{:x}\n", Sha256::digest(text)).as_bytes() {
+    if sum != format!("{}\n", hex::encode(Sha256::digest(text))).as_bytes() {
         tracing::warn!(file = %file.display(), "ignoring a stored configuration that is damaged");
         return None;
     }

@@ -394,7 +394,7 @@ pub fn scope(service: &str, caller: &str, method: &str, path: &str) -> String {
     if scope.len() <= SCOPE_BYTES_MAX {
         scope
     } else {
-        format!("sha256:{:x}", Sha256::digest(scope))
+        format!("sha256:{}", hex::encode(Sha256::digest(scope)))
     }
 }
 

@@ -119,7 +119,7 @@ pub fn event_address(path: &str, query: &str) -> String {
     if query.is_empty() {
         path.to_owned()
     } else {
-        format!("{path}?sha256:{:x}", Sha256::digest(query))
+        format!("{path}?sha256:{}", hex::encode(Sha256::digest(query)))
     }
 }
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use der::Decode as _;
+use der::Decode;
 use der::asn1::{AnyRef, BitStringRef, UintRef};
 use ring::signature::UnparsedPublicKey;
 use ring::{hmac, signature as sig};
@@ -139,7 +139,7 @@ impl JwtKey {
 /// Converts an ECDSA signature from the DER encoding of TLS to the fixed-length `r || s` of JWT.
 fn der_to_fixed(signature: &[u8], len: usize) -> Option<Vec<u8>> {
     let mut both = Vec::with_capacity(2 * len);
-    for number in <[UintRef<'_>; 2]>::from_der(signature).ok()? {
+    for number in pair::<UintRef<'_>>(signature)? {
         // DER omits leading zeros.
         both.resize(both.len() + len.checked_sub(number.as_bytes().len())?, 0);
         both.extend_from_slice(number.as_bytes());
@@ -436,9 +436,14 @@ fn wrong_key_type(path: &Path, (_, kind): KeyKind) -> String {
 
 /// The key in a `SubjectPublicKeyInfo`, if it is of this kind.
 fn public_key(info: &[u8], (algorithm, _): KeyKind) -> Option<Vec<u8>> {
-    let [found, key] = <[AnyRef<'_>; 2]>::from_der(info).ok()?;
+    let [found, key] = pair::<AnyRef<'_>>(info)?;
     let key = key.decode_as::<BitStringRef<'_>>().ok()?.as_bytes()?;
     (found.value() == algorithm.as_ref()).then(|| key.to_vec())
+}
+
+/// Decodes a DER sequence of exactly two elements.
+fn pair<'a, T: Decode<'a>>(der: &'a [u8]) -> Option<[T; 2]> {
+    Vec::<T>::from_der(der).ok()?.try_into().ok()
 }
 
 #[cfg(test)]

@@ -20,13 +20,13 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use tenure_certs::authority::Secrets;
+use tenure_certs::crypto_provider;
 use tenure_certs::{ClientPortAuthority, ClientVerifier, RevocationList};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -56,7 +56,7 @@ impl TlsSettings {
     /// The cryptography provider, restricted to `--cipher-suites`. The suites of TLS 1.3 always
     /// stay enabled.
     fn provider(&self) -> Result<CryptoProvider, String> {
-        let mut provider = default_provider();
+        let mut provider = crypto_provider();
         if self.cipher_suites.is_empty() {
             return Ok(provider);
         }

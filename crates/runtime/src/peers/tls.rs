@@ -23,10 +23,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use tenure_certs::authority::{self, Authority, AuthorityKey, Secrets};
+use tenure_certs::crypto_provider;
 use tenure_certs::{ClientVerifier, RevocationList, ServerVerifier};
 use tenure_machine::MemberId;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier as _;
@@ -372,7 +372,7 @@ fn configs(
     key: PrivateKeyDer<'static>,
     client_certificate: ClientCertificate,
 ) -> Result<TlsConfigs, Box<dyn std::error::Error>> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(crypto_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
     let verifier = match client_certificate {
         ClientCertificate::Required => verifier,
@@ -432,7 +432,7 @@ fn check_own_chain(
 /// The TLS configuration for a new member, which has no certificate yet. It verifies the cluster by
 /// the authority's public key, or by several keys during a secret rotation.
 pub(super) fn join_config(keys: &[AuthorityKey]) -> Result<Arc<ClientConfig>, Error> {
-    let mut dial = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut dial = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(authority::roots(keys))
         .with_no_client_auth();

@@ -18,6 +18,7 @@ use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use serde_json::{Value, json};
+use tenure_certs::crypto_provider;
 use tenure_machine::Health;
 use tenure_wire::tenure::v1::{self, service_check::Kind};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
@@ -27,7 +28,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{
@@ -79,7 +79,7 @@ impl CheckTls {
             let pair = CertifiedKey::from_der(
                 chain,
                 tenure_certs::key(&key, &tenure_certs::read(&key)?)?,
-                &default_provider(),
+                &crypto_provider(),
             );
             pair.map(|pair| Arc::new(pair.into()))
                 .map_err(|error| format!("{} cannot be used: {error}", key.display()))
@@ -319,7 +319,7 @@ impl Probe {
         let name = if self.server_name.is_empty() { &self.host } else { &self.server_name };
         let name =
             ServerName::try_from(name.clone()).map_err(|_| "TLS: the server name is not valid")?;
-        let builder = ClientConfig::builder_with_provider(default_provider().into())
+        let builder = ClientConfig::builder_with_provider(crypto_provider().into())
             .with_safe_default_protocol_versions();
         let builder = builder.expect("ring has these versions");
 
@@ -610,7 +610,7 @@ impl ServerCertVerifier for NoServerVerification {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }
 

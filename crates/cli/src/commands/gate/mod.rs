@@ -801,7 +801,7 @@ async fn list_requests(
         listing.print_response::<v1::IdempotencyListReply>(rows(&page))
     };
     for_requests(client, filter, state, print).await?;
-    listing.finish()?;
+    let _ = listing.finish()?;
     Ok((count, first))
 }
 

@@ -6,7 +6,6 @@
 //! only what the source no longer has, and notices writes of Tenure's own clients.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -410,8 +409,7 @@ fn show_summary(source: &str, summary: Summary) -> CommandResult {
         if !extra.is_empty() {
             out!("only Tenure has these, and they were kept: {}", names(&extra));
         }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Reads the keys and the catalog of either side, through `get`.

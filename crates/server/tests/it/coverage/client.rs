@@ -557,13 +557,12 @@ fn connector(secrets: &str, name: &str) -> TlsConnector {
     let files = Certs::new(secrets).unwrap().client(name, Duration::from_millis(HOUR_MS)).unwrap();
     let file = Path::new(name);
     let chain = tenure_certs::own_chain(file, files.cert.as_bytes()).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
-        rustls::crypto::ring::default_provider(),
-    ))
-    .with_safe_default_protocol_versions()
-    .unwrap()
-    .with_root_certificates(tenure_certs::roots(file, files.ca.as_bytes()).unwrap())
-    .with_client_auth_cert(chain, tenure_certs::key(file, files.key.as_bytes()).unwrap());
+    let config =
+        rustls::ClientConfig::builder_with_provider(Arc::new(tenure_certs::crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(tenure_certs::roots(file, files.ca.as_bytes()).unwrap())
+            .with_client_auth_cert(chain, tenure_certs::key(file, files.key.as_bytes()).unwrap());
     TlsConnector::from(Arc::new(config.unwrap()))
 }
 
