@@ -242,8 +242,8 @@ func (p *paymentsRun) listKeptKeys(state string, keys map[string]bool) error {
 		var page struct {
 			Next    string
 			Records []struct {
-				Key       string
-				Remaining int64 `json:"remaining_ms,string"`
+				Key, Scope, Note string
+				Remaining        int64 `json:"remaining_ms,string"`
 			}
 		}
 		status, body, err := p.cluster.members[0].Get("/v1/idempotency?"+query.Encode(), launch.Timeout)
@@ -255,7 +255,10 @@ func (p *paymentsRun) listKeptKeys(state string, keys map[string]bool) error {
 		}
 
 		for _, record := range page.Records {
-			keys[record.Key] = record.Remaining == 0
+			// A gate's further records only mark the key as used, and expire.
+			if isMark := strings.HasPrefix(record.Scope, "gate ") && record.Note == ""; !isMark {
+				keys[record.Key] = record.Remaining == 0
+			}
 		}
 		if page.Next == "" {
 			return nil
