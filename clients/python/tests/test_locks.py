@@ -1,7 +1,5 @@
 """Locks, leaders and waits, for threads and for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -10,8 +8,9 @@ import math
 import os
 import socket
 import threading
+from collections.abc import AsyncGenerator, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, AsyncGenerator, Coroutine, Iterator, List, Optional
+from typing import Any
 
 import freezegun
 import pytest
@@ -177,7 +176,7 @@ def test_async_blocks_of_one_task_may_end_in_any_order(server: Server, name: str
         async with tenure.AsyncClient(server.address) as client:
             lock = client.lock(name, shared=True, ttl=LONG)
 
-            async def stream() -> AsyncGenerator[tenure.AsyncGrant, None]:
+            async def stream() -> AsyncGenerator[tenure.AsyncGrant]:
                 async with lock as held:
                     yield held
 
@@ -188,6 +187,21 @@ def test_async_blocks_of_one_task_may_end_in_any_order(server: Server, name: str
                 assert first.lost and not second.lost
                 await stack.aclose()
                 assert second.lost and not third.lost
+
+    run(test())
+
+
+def test_each_async_stack_releases_its_own_grant(server: Server, name: str) -> None:
+    async def test() -> None:
+        async with tenure.AsyncClient(server.address) as client:
+            lock = client.lock(name, shared=True, ttl=LONG)
+            async with contextlib.AsyncExitStack() as outer, contextlib.AsyncExitStack() as inner:
+                first = await outer.enter_async_context(lock)
+                second = await inner.enter_async_context(lock)
+
+                await outer.aclose()
+
+                assert first.lost and not second.lost
 
     run(test())
 
@@ -314,9 +328,9 @@ def test_a_lock_that_has_to_wait_takes_one_call_and_its_release_another(
 def test_a_caller_that_gives_up_ends_its_session_even_if_the_acquire_is_late(
     client: tenure.Client, name: str, network: Network
 ) -> None:
-    late: List[ApiRequest] = []
+    late: list[ApiRequest] = []
 
-    def intercept(request: ApiRequest) -> Optional[ApiResponse]:
+    def intercept(request: ApiRequest) -> ApiResponse | None:
         if request.url.endswith("locks:acquire"):
             late.append(request)
             raise KeyboardInterrupt
@@ -359,7 +373,7 @@ def test_a_renewal_that_arrives_before_its_acquire_does_not_end_the_wait(
 def test_a_grant_after_the_deadline_counts_only_if_a_new_renewal_succeeds(
     client: tenure.Client, name: str, network: Network, is_alive: bool
 ) -> None:
-    def intercept(request: ApiRequest) -> Optional[ApiResponse]:
+    def intercept(request: ApiRequest) -> ApiResponse | None:
         if request.url.endswith("locks:acquire"):
             skip(LONG)
         elif request.url.endswith("sessions:renew") and not is_alive:
@@ -392,7 +406,7 @@ def test_a_lock_is_held_though_many_calls_wait(server: Server, name: str) -> Non
 
 
 def test_one_leads_and_others_find_it(client: tenure.Client, name: str) -> None:
-    led: List[str] = []
+    led: list[str] = []
 
     def lead(candidate: str) -> None:
         with client.leader(name, value=candidate) as lead:
@@ -512,7 +526,7 @@ def test_the_last_seat_is_sold_once(client: tenure.Client, name: str) -> None:
 
 
 def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
-    attempts: List[tenure.Attempt] = []
+    attempts: list[tenure.Attempt] = []
 
     def fails(attempt: tenure.Attempt) -> str:
         attempts.append(attempt)

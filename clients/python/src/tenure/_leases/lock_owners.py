@@ -10,17 +10,16 @@ import contextvars
 import inspect
 import sys
 import weakref
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, Callable, Generic, Optional, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Block:
     """The `__exit__` or `__aexit__` method of one `with` block, which remembers the block's grant.
 
     Python passes nothing from `__enter__` to `__exit__`. But `with` and `ExitStack` both look up
-    `__exit__` just before they call `__enter__` from the same frame. So each lookup creates a
+    `__exit__` just before they call `__enter__`, within the same frame. So each lookup creates a
     `Block`, and `__enter__` claims it.
     """
 
@@ -29,11 +28,11 @@ class Block:
         self._leave = leave
         self._lock = lock
         # This reference prevents another frame from getting the same id.
-        self._frame: Optional[FrameType] = frame
+        self._frame: FrameType | None = frame
         _unclaimed[id(frame)] = self
 
     @staticmethod
-    def claim(lock: object, frame: FrameType) -> Optional[Block]:
+    def claim(lock: object, frame: FrameType) -> Block | None:
         """Returns the block that `frame` is entering, or `None` for a plain call of `__enter__`."""
         block = _unclaimed.pop(id(frame), None)
         if block is None or block._frame is not frame or block._lock not in (None, lock):
@@ -42,7 +41,7 @@ class Block:
         return block
 
     def __call__(self, *args: object) -> Any:
-        # `ExitStack` looks the method up in the class, and passes the lock as an argument.
+        # `enterContext` of unittest looks the method up in the class, and passes the lock.
         lock, error, *_ = args if self._lock is None else (self._lock, *args)
         held = self.held
         self.held = None
@@ -53,14 +52,23 @@ class Block:
 _unclaimed: weakref.WeakValueDictionary[int, Block] = weakref.WeakValueDictionary()
 
 
-class BlockExit(Generic[T]):
+class BlockExit[T]:
     """Turns `leave(lock, held, failed)` into an exit method that is a new `Block` each time."""
 
     def __init__(self, leave: Callable[..., T]) -> None:
         self._leave = leave
 
     def __get__(self, lock: object, kind: object = None) -> Callable[..., T]:
-        return Block(self._leave, lock, sys._getframe(1))
+        frame = sys._getframe(1)
+        while _is_lookup_helper(frame) and frame.f_back is not None:
+            frame = frame.f_back
+        return Block(self._leave, lock, frame)
+
+
+def _is_lookup_helper(frame: FrameType) -> bool:
+    """`ExitStack` looks up `__exit__` through private functions, but calls `__enter__` itself."""
+    is_standard = frame.f_globals.get("__name__") in ("contextlib", "inspect")
+    return is_standard and frame.f_code.co_name.startswith("_")
 
 
 _context: contextvars.ContextVar[None] = contextvars.ContextVar("tenure_caller")
@@ -81,13 +89,13 @@ class Caller:
         # calls that `asyncio.to_thread` runs in one thread.
         try:
             _context.reset(self._token)
-        except (ValueError, RuntimeError):
+        except ValueError, RuntimeError:
             return False
         self._token = _context.set(None)
         return True
 
 
-def _generator() -> Optional[FrameType]:
+def _generator() -> FrameType | None:
     """Returns the innermost running generator, unless a coroutine runs inside it."""
     frame = inspect.currentframe()
     while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
