@@ -5,8 +5,6 @@ packages of the C libraries. A crate's notices include those in its subdirectori
 crates bundle C code or tables under another licence.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import html
 import json

@@ -92,7 +92,7 @@ def failover(fault):
     labels = [f"{fault} of the leader: {it}" for it in ("median of 9", "shortest", "longest")]
     return [
         Bar(median.server, median.value, [shortest.value, longest.value])
-        for median, shortest, longest in zip(*(etcd("failover", it) for it in labels))
+        for median, shortest, longest in zip(*(etcd("failover", it) for it in labels), strict=False)
     ]
 
 
@@ -110,7 +110,7 @@ def dbos(*labels):
     """Each cell has a count, or a median and its range."""
     [cells] = rows("dbos", *labels)
     results = map(numbers, cells)
-    return [Bar(server, value, ends) for server, (value, *ends) in zip(["Tenure", "DBOS"], results)]
+    return [Bar(server, value, ends) for server, (value, *ends) in zip(["Tenure", "DBOS"], results, strict=False)]
 
 
 def size(label):

@@ -201,7 +201,7 @@ def tab_set(number, blocks):
     labels = ElementTree.Element("div", {"class": "tabbed-labels"})
     content = ElementTree.Element("div", {"class": "tabbed-content"})
 
-    for language, block in zip(LANGUAGES, blocks):
+    for language, block in zip(LANGUAGES, blocks, strict=False):
         name = f"__tabbed_{number}"
         ElementTree.SubElement(tabs, "input", type="radio", name=name, id=f"{name}_{language}")
         ElementTree.SubElement(labels, "label", {"for": f"{name}_{language}"}).text = language

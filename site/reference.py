@@ -79,7 +79,7 @@ def definitions(block):
     for name, text in entries(block):
         text, *notes = re.split(r" ?\[(env|default|alias|aliases|possible values): (.*?)=?\]", text)
         sentences = [prose(text + "".join(notes[2::3])).rstrip(".")]
-        for kind, value in sorted(zip(notes[::3], notes[1::3])):
+        for kind, value in sorted(zip(notes[::3], notes[1::3], strict=True)):
             label = "Variable" if kind == "env" else kind.capitalize()
             sentences.append(f"{label}: {prose(value) if ' ' in value else f'`{value}`'}")
         description = " ".join(f"{it}." for it in sentences if it)

@@ -9,8 +9,6 @@ its own keys, and makes one call after another. The program prints a line of JSO
 measurement. `cpu_us` is the processor time of this process for each piece of work.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools
@@ -18,8 +16,9 @@ import json
 import secrets
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, Dict, List, Tuple
+from typing import Any
 
 import redis
 import redis.asyncio
@@ -39,7 +38,7 @@ def new(key: str) -> str:
     return f"{key}/{run_id}/{next(numbers)}"
 
 
-def works(ours: Any, theirs: Any, is_async: bool) -> Dict[Tuple[str, str], Work]:
+def works(ours: Any, theirs: Any, is_async: bool) -> dict[tuple[str, str], Work]:
     def hold(lock: Any) -> None:
         with lock:
             pass
@@ -70,10 +69,10 @@ def works(ours: Any, theirs: Any, is_async: bool) -> Dict[Tuple[str, str], Work]
     }
 
 
-def in_threads(one: Work, keys: List[str], until: float) -> List[List[float]]:
+def in_threads(one: Work, keys: list[str], until: float) -> list[list[float]]:
     """Returns, for each caller, its start time and the end time of each of its calls."""
 
-    def repeat(key: str) -> List[float]:
+    def repeat(key: str) -> list[float]:
         times = [time.perf_counter()]
         while times[-1] < until:
             one(key)
@@ -84,8 +83,8 @@ def in_threads(one: Work, keys: List[str], until: float) -> List[List[float]]:
         return list(threads.map(repeat, keys))
 
 
-async def in_tasks(one: Work, keys: List[str], until: float) -> List[List[float]]:
-    async def repeat(key: str) -> List[float]:
+async def in_tasks(one: Work, keys: list[str], until: float) -> list[list[float]]:
+    async def repeat(key: str) -> list[float]:
         times = [time.perf_counter()]
         while times[-1] < until:
             await one(key)
@@ -110,7 +109,7 @@ async def measure(given: argparse.Namespace, ours: Any, theirs: Any) -> None:
         except (tenure.TenureError, redis.RedisError) as error:
             sys.exit(f"{peer} {work}: {error}")
         seconds, cpu = time.perf_counter() - began, time.process_time() - cpu
-        took = sorted(end - start for times in callers for start, end in zip(times, times[1:]))
+        took = sorted(end - start for times in callers for start, end in itertools.pairwise(times))
         line = {
             "peer": peer,
             "work": work,

@@ -3,8 +3,6 @@
 `tests/conformance` starts it. Its README describes the calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -17,25 +15,26 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from dataclasses import asdict
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from queue import Queue
-from typing import Any, Callable, Dict, Iterator, List, Optional, Tuple
+from typing import Any
 
 import tenure
 from opentelemetry import context, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-Args = Dict[str, Any]
+Args = dict[str, Any]
 
 trace.set_tracer_provider(TracerProvider())
 client = tenure.Client()
 # The objects that calls have created, keyed by the name in each call's `as` field.
-made: Dict[str, Any] = {}
+made: dict[str, Any] = {}
 # Only a worker in the main thread gets SIGTERM. `None` means that the input has ended.
-main_worker: Queue[Optional[Callable[[], None]]] = Queue()
+main_worker: Queue[Callable[[], None] | None] = Queue()
 
 
 def session(a: Args) -> Any:
@@ -101,7 +100,7 @@ class Warnings(logging.StreamHandler):  # type: ignore[type-arg]
 
     def __init__(self) -> None:
         super().__init__()
-        self.messages: List[str] = []
+        self.messages: list[str] = []
         self.setLevel(logging.WARNING)
         logging.getLogger("tenure").addHandler(self)
 
@@ -118,8 +117,8 @@ class Campaign:
 
     def __init__(self, a: Args) -> None:
         self.a = a
-        self.terms: List[Args] = []
-        self.stuck: List[object] = []
+        self.terms: list[Args] = []
+        self.stuck: list[object] = []
         self.finishes: Queue[Args] = Queue()
         self.stop = threading.Event()
         self.options: Args = {
@@ -167,7 +166,7 @@ class Campaign:
         finally:
             state["running"] = False
 
-    def next_finish(self) -> Optional[Args]:
+    def next_finish(self) -> Args | None:
         """Obeys a `campaign.finish`. Returns its arguments if the work must return."""
         if self.finishes.empty():
             return None
@@ -210,7 +209,7 @@ class AsyncCampaign(Campaign):
             return finish.get("result")
 
 
-def timeout(a: Args) -> Optional[float]:
+def timeout(a: Args) -> float | None:
     return a["timeout_ms"] / 1000 if "timeout_ms" in a else None
 
 
@@ -278,7 +277,7 @@ class StatusError(WorkError):
 class ProviderError(WorkError):
     """The one error class of a provider's library."""
 
-    def __init__(self, status: Optional[int] = None) -> None:
+    def __init__(self, status: int | None = None) -> None:
         super().__init__(f"status {status}" if status else "no response")
         self.status_code = status
         self.code = f"http_{status}" if status else None
@@ -297,7 +296,7 @@ class OddError(Exception):
         raise self
 
 
-def fetch(a: Args, effect_key: str, body: Optional[bytes] = b"") -> Tuple[str, int]:
+def fetch(a: Args, effect_key: str, body: bytes | None = b"") -> tuple[str, int]:
     """Calls the provider, and returns its body and status."""
     request = urllib.request.Request(a["url"], body, {"Effect-Key": effect_key})
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -312,7 +311,7 @@ def fetch(a: Args, effect_key: str, body: Optional[bytes] = b"") -> Tuple[str, i
         raise WorkError("the charge has failed") from error
 
 
-def settle_at(url: Optional[str]) -> Any:
+def settle_at(url: str | None) -> Any:
     def settle(attempt: tenure.UnknownAttempt, request: object = None) -> tenure.Decision:
         body, status = fetch({"url": url}, attempt.effect_key, None)
         if status == 200:
@@ -436,16 +435,16 @@ class Step:
         bool(value)  # A placeholder raises here.
         return value
 
-    def run_list(self, steps: List[Args]) -> List[Any]:
+    def run_list(self, steps: list[Args]) -> list[Any]:
         return run_steps(self.job, steps, self.client)
 
-    def join(self) -> List[Any]:
+    def join(self) -> list[Any]:
         branches = [start_thread(self.run_list, steps) for steps in self.a["join"]]
         for branch in as_completed(branches):
             branch.result()
         return [branch.result() for branch in branches]
 
-    def try_or_undo(self) -> List[Any]:
+    def try_or_undo(self) -> list[Any]:
         try:
             return self.run_list(self.a["try"])
         except tenure.FailedError:
@@ -572,16 +571,16 @@ class AsyncStep:
         bool(value)  # A placeholder raises here.
         return value
 
-    async def run_list(self, steps: List[Args]) -> List[Any]:
+    async def run_list(self, steps: list[Args]) -> list[Any]:
         return await run_steps_async(self.job, steps, self.client)
 
-    async def join(self) -> List[Any]:
+    async def join(self) -> list[Any]:
         branches = [self.run_list(steps) for steps in self.a["join"]]
         if self.a.get("cancels"):
             return await join_in_group(branches)
         return list(await asyncio.gather(*branches))
 
-    async def try_or_undo(self) -> List[Any]:
+    async def try_or_undo(self) -> list[Any]:
         try:
             return await self.run_list(self.a["try"])
         except Exception as error:
@@ -641,20 +640,11 @@ class AsyncStep:
         return body
 
 
-async def join_in_group(branches: List[Any]) -> List[Any]:
+async def join_in_group(branches: list[Any]) -> list[Any]:
     """The first error cancels the other branches, and waits for them."""
-    if sys.version_info >= (3, 11):
-        async with asyncio.TaskGroup() as group:
-            members = [group.create_task(branch) for branch in branches]
-        return [member.result() for member in members]
-
-    tasks = [asyncio.ensure_future(branch) for branch in branches]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    async with asyncio.TaskGroup() as group:
+        members = [group.create_task(branch) for branch in branches]
+    return [member.result() for member in members]
 
 
 def is_or_groups(error: BaseException, kind: type) -> bool:
@@ -765,7 +755,7 @@ def failure_fields(error: tenure.FailedError) -> Args:
     return {"type": error.type, "message": error.message, "code": error.code}
 
 
-def ended_fields(job: tenure.Job) -> Optional[Args]:
+def ended_fields(job: tenure.Job) -> Args | None:
     names = ("id", "queue", "cause", "reason", "effect_key", "steps", "may_have_run")
     return {name: getattr(job.ended, name) for name in names} if job.ended else None
 
@@ -787,13 +777,13 @@ def report_seen(a: Args, value: Any) -> None:
         fetch({"url": a["seen"] + outcome}, "")
 
 
-def run_steps(job: tenure.Job, steps: List[Args], client: tenure.Client) -> List[Any]:
+def run_steps(job: tenure.Job, steps: list[Args], client: tenure.Client) -> list[Any]:
     return [Step(job, step, client).run_and_report() for step in steps]
 
 
 async def run_steps_async(
-    job: tenure.Job, steps: List[Args], client: tenure.AsyncClient
-) -> List[Any]:
+    job: tenure.Job, steps: list[Args], client: tenure.AsyncClient
+) -> list[Any]:
     return [await AsyncStep(job, step, client).run_and_report() for step in steps]
 
 
@@ -856,9 +846,9 @@ class Work:
 
     def __init__(self, a: Args) -> None:
         self.a = a
-        self.bodies: List[str] = []
-        self.trace_ids: List[str] = []
-        self.errors: List[str] = []
+        self.bodies: list[str] = []
+        self.trace_ids: list[str] = []
+        self.errors: list[str] = []
         self.is_terminated = False
 
         options: Args = {"on_error": lambda error, job: self.errors.append(str(error))}
@@ -901,7 +891,7 @@ class Work:
         for text in self.a.get("progress", []):
             job.report_progress(text)
 
-    def finish(self, job: tenure.Job, values: List[Any]) -> Any:
+    def finish(self, job: tenure.Job, values: list[Any]) -> Any:
         """The part of the handler after its steps."""
         a = self.a
         if a.get("gives_up"):
@@ -935,7 +925,7 @@ class Work:
             time.sleep(min(left, 0.02))
         return "sent"
 
-    def stop(self) -> List[str]:
+    def stop(self) -> list[str]:
         self.is_terminated = "grace_ms" in self.a
         self.worker.stop()
         self.thread.join()
@@ -976,7 +966,7 @@ class AsyncWork(Work):
 
 
 @functools.cache
-def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: Optional[str]) -> Any:
+def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: str | None) -> Any:
     """A web service with one route."""
     import flask
 
@@ -1030,7 +1020,7 @@ class Following:
     def __init__(self, a: Args, start: Callable[..., Any], to_json: Callable[[Any], Any]) -> None:
         self.a = a
         self.to_json = to_json
-        self.seen: List[Any] = []
+        self.seen: list[Any] = []
         self.follower = start(on_change=self.on_change)
 
     def on_change(self, value: object) -> None:
@@ -1069,7 +1059,7 @@ def settings(a: Args) -> Following:
 
 
 def follow_service(a: Args) -> Following:
-    def to_json(instances: List[tenure.ServiceInstance]) -> Any:
+    def to_json(instances: list[tenure.ServiceInstance]) -> Any:
         names = ("instance", "address", "port", "health", "reason")
         return [{name: getattr(one, name) for name in names} for one in instances]
 
@@ -1078,7 +1068,7 @@ def follow_service(a: Args) -> Following:
 
 
 def follow_leader(a: Args) -> Following:
-    def to_json(leader: Optional[tenure.Leader]) -> Any:
+    def to_json(leader: tenure.Leader | None) -> Any:
         return leader and {"value": leader.text, "token": leader.token}
 
     return Following(a, functools.partial(client.follow_leader, a["name"]), to_json)
@@ -1094,7 +1084,7 @@ def keywords(a: Args, *without: str) -> Args:
     converted: Args = {}
     for name in a.keys() - without:
         if name == "at_unix_ms":
-            converted["at"] = datetime.fromtimestamp(a[name] / 1000, timezone.utc)
+            converted["at"] = datetime.fromtimestamp(a[name] / 1000, UTC)
         elif name.endswith("_ms"):
             converted[name.removesuffix("_ms")] = a[name] / 1000
         else:
@@ -1122,7 +1112,7 @@ def find(a: Args) -> Any:
     return {"instances": [{name: getattr(one, name) for name in names} for one in found]}
 
 
-CALLS: Dict[str, Callable[[Args], Any]] = {
+CALLS: dict[str, Callable[[Args], Any]] = {
     "session": session,
     "lock": lock,
     "locked.begin": Block,
@@ -1170,7 +1160,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
 }
 
 # Calls on an object that an earlier call has created.
-ON: Dict[str, Callable[[Any, Args], Any]] = {
+ON: dict[str, Callable[[Any, Args], Any]] = {
     "session.state": lambda it, a: {"lost": it.lost},
     "session.end": lambda it, a: it.end(),
     "lock.state": lambda it, a: {"lost": it.lost},

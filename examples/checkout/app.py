@@ -49,9 +49,9 @@ def place_order(order, card):
         return 400, "invalid order id"
     except tenure.MismatchError:
         return 422, "another card needs a new order"
-    except (tenure.JobFailedError, tenure.NotRetainedError):
+    except tenure.JobFailedError, tenure.NotRetainedError:
         return 500, "contact us"
-    except (tenure.UnavailableError, tenure.StoreUnavailableError, tenure.UnknownError):
+    except tenure.UnavailableError, tenure.StoreUnavailableError, tenure.UnknownError:
         return 503, "repeat this request"
     return {"paid": 200, "declined": 402, "sold out": 409}[result], result
 

@@ -319,7 +319,7 @@ def tolerate(wanted, got):
         if INTERNALS.sub("", got["body"]).startswith(INTERNALS.sub("", wanted["body"]).strip()):
             got["body"] = wanted["body"]
     elif statuses == (409, 409) and isinstance(got["body"], dict):
-        for theirs, ours in zip(wanted["body"]["Errors"], got["body"].get("Errors") or []):
+        for theirs, ours in zip(wanted["body"]["Errors"], got["body"].get("Errors") or [], strict=False):
             if ours["What"].startswith(theirs["What"]):
                 ours["What"] = theirs["What"]
     elif wanted["status"] in (400, 404, 405, 413) and wanted["body"] and got["body"]:
@@ -350,7 +350,7 @@ def play(reference, tested, seed, monotonic):
                         if original.status == 200:
                             their_indexes.append(original.index)
                             our_indexes.append(index)
-            for a, b in [] if problem else zip(their_indexes, our_indexes):
+            for a, b in [] if problem else zip(their_indexes, our_indexes, strict=True):
                 for c, d in pairs:
                     if (a < c, a == c) != (b < d, b == d):
                         problem = f"Consul's indexes {a} and {c} are {b} and {d} in Tenure"

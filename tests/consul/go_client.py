@@ -64,7 +64,7 @@ def main():
         resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
         failed = 0
         with ThreadPoolExecutor(PROCESSES) as pool:
-            for test, output in zip(tests, pool.map(lambda test: run(directory, test), tests)):
+            for test, output in zip(tests, pool.map(lambda test: run(directory, test), tests), strict=True):
                 if output is None:
                     print("ok  ", test, flush=True)
                     continue

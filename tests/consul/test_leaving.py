@@ -198,7 +198,7 @@ def test_servers_may_be_replaced_as_fast_as_the_new_ones_vote(node, order, stop)
         server.write("join.json", {"retry_join": [it.lan for it in old + new]})
 
     with lock_held(node, old) as agent:
-        for replaced, successor in zip(old, new):
+        for replaced, successor in zip(old, new, strict=True):
             # The agent must know a new server before the last old one stops.
             if replaced is old[-1]:
                 await_stored(agent, "tenure-cluster.json", new[:1])

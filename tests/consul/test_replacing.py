@@ -135,7 +135,7 @@ def test_slow_rolling_reboots_and_a_partition_change_no_member(node):
     servers = form(node, 3)
     before = member_ids(servers)
     with lock_held(node, servers):
-        for server, stop in zip(servers, [leave, terminate, lambda it: it.freeze()]):
+        for server, stop in zip(servers, [leave, terminate, lambda it: it.freeze()], strict=True):
             stop(server)
             time.sleep(LONG_ABSENCE)
             server.start(wait=False).thaw()

@@ -95,7 +95,7 @@ def speed_round(shop):
     with concurrent.futures.ThreadPoolExecutor(shop.size) as pool:
         customer = functools.partial(run_customer, shop, time.monotonic() + ROUND_SECONDS)
         purchases = sum(pool.map(customer, shop.instances), [])
-    seconds, server, application = (end - start for start, end in zip(before, clocks()))
+    seconds, server, application = (end - start for start, end in zip(before, clocks(), strict=True))
     mails, count = shop.requests("mail"), len(purchases)
     return {
         "checkouts per CPU second": count / (server + application),
@@ -113,7 +113,9 @@ def speed():
             # The first round warms up connections and statement caches.
             rounds = [[speed_round(shop) for shop in shops] for _ in range(1 + SPEED_ROUNDS)][1:]
             for metric in rounds[0][0]:
-                print_row(label, metric, *(spread([it[metric] for it in results]) for results in zip(*rounds)))
+                print_row(
+                    label, metric, *(spread([it[metric] for it in results]) for results in zip(*rounds, strict=True))
+                )
             for counts in map(audit, shops):
                 assert counts.pop("orders") and not any(counts.values()), counts
 

@@ -294,7 +294,7 @@ def median_cell(rounds, metric):
 
 def ratio_cells(ours, theirs):
     """Tenure's advantage in speed and in CPU time, round by round. Above 1, Tenure is better."""
-    pairs = list(zip(ours, theirs))
+    pairs = list(zip(ours, theirs, strict=False))
     if "delay_ms" in ours[0]:
         speed = [their["delay_ms"] / our["delay_ms"] for our, their in pairs]
     else:

@@ -125,7 +125,7 @@ class Job(Recipe):
     # Whether its steps use `retryable_if_refused`, so that a refusal must not need a decision.
     retries_refusals: bool = False
     # The job that this one enqueues, for another worker.
-    follow_up: "Job | None" = None
+    follow_up: Job | None = None
 
     def all_steps(self):
         return self.steps | (self.follow_up.steps if self.follow_up else {})

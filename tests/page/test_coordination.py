@@ -33,7 +33,7 @@ def register(member, service, *healths):
     for name in names:
         member.call("services:register", **name, address="10.0.0.1", port=80, check={"ttl_ms": HOUR})
 
-    for name, health in zip(names, healths):
+    for name, health in zip(names, healths, strict=True):
         if health == "DRAINING":
             member.call("services:drain", **name)
         elif health != "PASSING":

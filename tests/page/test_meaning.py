@@ -178,7 +178,7 @@ def test_two_people_decide_about_one_request(cluster, person, browser):
         traffic.unknown(cluster, f"two-{state}", "a scope")
         fragment = details_url("work", "once", f'["a scope","two-{state}"]')
         pages = [person.at(cluster.url, fragment), browser.open(cluster.url, fragment)]
-        for page, button in zip(pages, (first, second)):
+        for page, button in zip(pages, (first, second), strict=True):
             page.locator("#open").get_by_role("button", name=button, exact=True).click()
         submit(pages[0])
         closed(pages[0])

@@ -199,7 +199,8 @@ def test_an_upgrade_behind_a_balancer(cluster, start_proxy, browser):
     browser.expects("MIME type")
     ports, member = [reserve_port(), reserve_port()], cluster.members[0].endpoint
     builds = "".join(
-        BUILD.format(port=port, build=build, web=WEB, member=member) for port, build in zip(ports, ("old", "new"))
+        BUILD.format(port=port, build=build, web=WEB, member=member)
+        for port, build in zip(ports, ("old", "new"), strict=True)
     )
     both = "".join(f"server 127.0.0.1:{port};" for port in ports)
     port = start_proxy(

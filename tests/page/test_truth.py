@@ -199,9 +199,9 @@ def test_who_held_it_last_night(cluster, person, browser):
 def test_those_who_wait_for_each_other(cluster, person):
     """In a deadlock every holder also waits, so the graph has no natural root."""
     movers = [cluster.call("sessions:create", ttl_ms=HOUR, name=f"mover {at}")["id"] for at in (1, 2)]
-    for name, mover in zip(("circle/ann", "circle/bob"), movers):
+    for name, mover in zip(("circle/ann", "circle/bob"), movers, strict=True):
         cluster.call("locks:acquire", name=name, session=mover, owner_id="holds")
-    for name, mover in zip(("circle/bob", "circle/ann"), movers):
+    for name, mover in zip(("circle/bob", "circle/ann"), movers, strict=True):
         cluster.wait("locks:acquire", name=name, session=mover, owner_id=f"waits for {name}", forever=True)
     page = person.at(cluster.url, "locks?prefix=circle/")
     graph = page.locator(".graph")

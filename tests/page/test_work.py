@@ -25,7 +25,10 @@ def shop():
         member.batch("idempotency:once", [{"scope": f"customer-{at}", "key": f"paid-{at}"} for at in range(1_100)])
         names = [{"scope": "shop", "key": f"lost-{at:04}"} for at in range(1_100)]
         attempts = [reply["granted"]["attempt"] for reply in member.batch("idempotency:begin", names)]
-        member.batch("idempotency:fail", [{**name, "attempt": n, "unknown": True} for name, n in zip(names, attempts)])
+        member.batch(
+            "idempotency:fail",
+            [{**name, "attempt": n, "unknown": True} for name, n in zip(names, attempts, strict=True)],
+        )
         yield member
 
 

@@ -110,7 +110,7 @@ def other_protocols(member):
     clients = [ZooKeeper(member) for _ in range(2)]
     for path in (b"/billing", b"/billing/leader"):
         clients[0].create(path)
-    for client, host in zip(clients, (b"billing-1", b"billing-2")):
+    for client, host in zip(clients, (b"billing-1", b"billing-2"), strict=True):
         client.create(b"/billing/leader/latch-", host, EPHEMERAL_SEQUENTIAL)
     session = consul(member, "session/create", {"Name": "database-1", "TTL": "3600s"})["ID"]
     assert consul(member, f"kv/service/db/leader?acquire={session}", "10.0.0.9:5432")

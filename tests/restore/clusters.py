@@ -113,7 +113,7 @@ class Member(launch.Member):
 
         def alarm_text():
             status = self.status()
-            alarms = zip(status.get("alarms", []), status.get("alarm_texts", []))
+            alarms = zip(status.get("alarms", []), status.get("alarm_texts", []), strict=False)
             return next((text for kind, text in alarms if kind == name and containing in text), None)
 
         return self.until(alarm_text, name)

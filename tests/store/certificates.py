@@ -22,7 +22,7 @@ commonName = supplied
 
 
 def day(offset):
-    time = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=offset)
+    time = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=offset)
     return time.strftime("%y%m%d%H%M%SZ")
 
 

@@ -141,7 +141,7 @@ class Member(launch.Member):
             ops = [{"once": {"record": {"key": key, "result": {"body": f"paid {key}"}, **fields}}} for key in batch]
 
             replies = self.call("txn:run", then=ops, namespace=namespace)["replies"]
-            new += [key for key, reply in zip(batch, replies) if not reply["once"].get("already_done")]
+            new += [key for key, reply in zip(batch, replies, strict=True) if not reply["once"].get("already_done")]
         return new
 
     def fill(self, files, **fields):

@@ -66,7 +66,7 @@ class Shop(Running):
         keys, refused, receipts = [*new_keys, *{self.paid[at] for at in retries}], set(), []
         replies = self.send("begin", [{"key": key, "attempt_ttl_ms": HOUR} for key in keys])
         with self.lock:
-            for key, reply in zip(keys, replies):
+            for key, reply in zip(keys, replies, strict=True):
                 if reply.get("code") == UNAVAILABLE:
                     self.counts["refusals"] += 1
                     refused.add(key)
@@ -90,7 +90,7 @@ class Shop(Running):
         def are_decided(is_first_try=False):
             if pending := [at for at in range(len(calls)) if at not in replies]:
                 batch = random.choice(self.cluster.members).send("batch", calls=[calls[at] for at in pending])
-                for at, reply in zip(pending, batch.get("replies", [])):
+                for at, reply in zip(pending, batch.get("replies", []), strict=False):
                     is_refused = reply["body"].get("code") == UNAVAILABLE
                     # After a lost try, a refusal does not prove that nothing was granted.
                     if reply["status"] < 500 or (is_refused and is_first_try):
@@ -132,7 +132,10 @@ class Shop(Running):
 
 
 def print_row(name, *cells):
-    print(f"{name:<36}" + "".join(f"{cell:>{max(len(it), 7) + 2}}" for it, cell in zip([*COLUMNS, ""], cells)))
+    print(
+        f"{name:<36}"
+        + "".join(f"{cell:>{max(len(it), 7) + 2}}" for it, cell in zip([*COLUMNS, ""], cells, strict=False))
+    )
 
 
 def crash_and_fail_over(shop, store, primary, servers):

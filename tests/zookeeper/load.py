@@ -192,7 +192,7 @@ def failover(cluster):
                     session.ask(5, Wire().text("/").buffer(DATA).int(-1))
                     assert isinstance(session.response("s"), list)
                     break
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     time.sleep(0.005)
                     with contextlib.suppress(EOFError, OSError):
                         session = Session(address, Names(), old=session)
@@ -211,12 +211,12 @@ def main():
         ours = list(measure(member.address, member.process.pid, args.seconds))
 
     print("| Work | ZooKeeper | Tenure |\n| --- | --- | --- |")
-    for (name, their_result), (_, our_result) in zip(theirs, ours):
+    for (name, their_result), (_, our_result) in zip(theirs, ours, strict=False):
         print(f"| {name} | {their_result} | {our_result} |", flush=True)
 
     theirs = failover(Ensemble())
     ours = failover(Cluster(3, durable=True, election_timeout="1s"))
-    for their_ms, our_ms in zip(theirs, ours):
+    for their_ms, our_ms in zip(theirs, ours, strict=False):
         print(f"| kill -9 of the leader to the next write | {their_ms:.0f} ms | {our_ms:.0f} ms |")
 
 

@@ -134,7 +134,7 @@ def tree(address, root="/"):
             paths, wanted = wanted[-1000:], wanted[:-1000]
             nodes = client.calls([(GET_DATA, Wire().text(path).flag(False)) for path in paths])
             acls = client.calls([(GET_ACL, Wire().text(path)) for path in paths])
-            for path, (code, node), (_, acl) in zip(paths, nodes, acls):
+            for path, (code, node), (_, acl) in zip(paths, nodes, acls, strict=True):
                 # An ephemeral znode may have expired.
                 if code == -101:
                     continue

@@ -5,7 +5,6 @@ Everything takes two seconds, so that you have time to kill a recipe in the midd
 
 import time
 from pathlib import Path
-from typing import Optional
 
 
 def _do(file: str, line: str) -> None:
@@ -32,7 +31,7 @@ def pay(order: str, key: str) -> str:
     return charge(order, key)
 
 
-def find_receipt(key: str) -> Optional[str]:
+def find_receipt(key: str) -> str | None:
     """Looks up the charge that was made with this key."""
     log = Path("charges.log")
     for line in log.read_text("utf-8").splitlines() if log.exists() else []:

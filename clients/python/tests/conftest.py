@@ -1,7 +1,5 @@
 """Fixtures. Each test process has its own member. `TENURE` names the binary."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re
@@ -12,8 +10,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterator, List, Optional
+from typing import Any
 
 import h11
 import pytest
@@ -153,7 +152,7 @@ def postgres_socket() -> Iterator[str]:
     installed = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
     assert installed, "this test needs PostgreSQL in /usr/lib/postgresql"
     directory = tempfile.mkdtemp()
-    account: Dict[str, Any] = {}
+    account: dict[str, Any] = {}
     if os.getuid() == 0:  # PostgreSQL refuses to run as root.
         account = {"user": "postgres", "group": "postgres"}
         shutil.chown(directory, **account)
@@ -198,7 +197,7 @@ def publish(client: tenure.Client, key: str, content: str, **fields: object) -> 
     client.change("configs:publish", {"key": key, "content": content, **fields})
 
 
-def logged(caplog: pytest.LogCaptureFixture, text: str) -> List[str]:
+def logged(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
     """The level of each message that contains `text`."""
     return [record.levelname for record in caplog.records if text in record.getMessage()]
 
@@ -212,11 +211,11 @@ class Network:
     """Records the tries of all clients in this process."""
 
     def __init__(self) -> None:
-        self.requests: List[ApiRequest] = []
-        self.intercept: Callable[[ApiRequest], Optional[Reply]] = lambda request: None
+        self.requests: list[ApiRequest] = []
+        self.intercept: Callable[[ApiRequest], Reply | None] = lambda request: None
         """If this returns a reply, the request is not sent."""
 
-    def calls(self, *prefixes: str) -> List[str]:
+    def calls(self, *prefixes: str) -> list[str]:
         """The names of the recorded calls that start with one of the prefixes."""
         names = (request.url.rpartition("/")[2] for request in self.requests)
         return [name for name in names if name.startswith(prefixes)]
@@ -228,7 +227,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Network:
     send = Batcher.send
     send_async = AsyncBatcher.send
 
-    def record(request: ApiRequest) -> Optional[Reply]:
+    def record(request: ApiRequest) -> Reply | None:
         network.requests.append(request)
         return network.intercept(request)
 
@@ -248,10 +247,10 @@ class Programs:
 
     def __init__(self, directory: Path, address: str) -> None:
         self.directory = directory
-        self.started: List[subprocess.Popen[str]] = []
+        self.started: list[subprocess.Popen[str]] = []
 
         path = os.pathsep.join(map(str, [HERE, HERE.parent / "recipes", HERE.parent / "src"]))
-        self.environment: Dict[str, str] = {
+        self.environment: dict[str, str] = {
             **os.environ,
             "TENURE_ENDPOINTS": address,
             "PYTHONPATH": path,
@@ -295,7 +294,7 @@ class Programs:
         (self.directory / f"resume-{program.pid}").touch()
         program.send_signal(signal.SIGCONT)
 
-    def lines(self, file: str) -> List[str]:
+    def lines(self, file: str) -> list[str]:
         path = self.directory / file
         return path.read_text().splitlines() if path.exists() else []
 

@@ -1,13 +1,12 @@
 """Helpers for the single Django site of a process, and test clients for WSGI and ASGI
 applications."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os
 import tempfile
-from typing import Any, Callable, Dict, List
+from collections.abc import Callable
+from typing import Any
 
 import django
 import httpx
@@ -29,13 +28,13 @@ settings.configure(
 )
 django.setup()
 
-urlpatterns: List[Any] = []
+urlpatterns: list[Any] = []
 
 # Sends a POST with a path, a body and headers. Returns the raw response, without decompression.
-Post = Callable[[str, bytes, Dict[str, str]], Response]
+Post = Callable[[str, bytes, dict[str, str]], Response]
 
 
-def serve(route: str, view: Any, middleware: List[str], entry: str, raises: bool = False) -> Post:
+def serve(route: str, view: Any, middleware: list[str], entry: str, raises: bool = False) -> Post:
     """`entry`: `wsgi`, `asgi`, or `test` for the test client, which has its own handler."""
     from django import urls
     from django.core.handlers.asgi import ASGIHandler
@@ -50,7 +49,7 @@ def serve(route: str, view: Any, middleware: List[str], entry: str, raises: bool
     if entry != "test":
         return wsgi(WSGIHandler()) if entry == "wsgi" else asgi(ASGIHandler(), raises)
 
-    def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
+    def post(path: str, body: bytes, headers: dict[str, str]) -> Response:
         content_type = headers.get("Content-Type", "application/json")
         response = Client(raise_request_exception=False).post(
             path, body, content_type, headers=headers
@@ -62,7 +61,7 @@ def serve(route: str, view: Any, middleware: List[str], entry: str, raises: bool
 
 
 def wsgi(app: Any) -> Post:
-    def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
+    def post(path: str, body: bytes, headers: dict[str, str]) -> Response:
         response = werkzeug.Client(app).post(path, data=body, headers=headers, buffered=True)
         return Response(response.status_code, list(response.headers), response.data)
 
@@ -70,7 +69,7 @@ def wsgi(app: Any) -> Post:
 
 
 def asgi(app: Any, raises: bool = False) -> Post:
-    async def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
+    async def post(path: str, body: bytes, headers: dict[str, str]) -> Response:
         request = httpx.Request("POST", f"http://localhost{path}", content=body, headers=headers)
         response = await httpx.ASGITransport(app, raises).handle_async_request(request)
         raw = b"".join([chunk async for chunk in response.aiter_raw()])

@@ -5,14 +5,13 @@ and a literal part of its code. `examples_in_tests` finds those calls in the sou
 an example without a test is noticed even if only some of the tests run.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import re
 import threading
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, Set, Tuple
+from typing import Any
 
 import tenure
 
@@ -69,13 +68,13 @@ TESTED_ELSEWHERE = [
 NOT_FOR_USERS = ("docs/contributing/", "docs/design/")
 
 
-def pages_that_need_tests() -> List[str]:
+def pages_that_need_tests() -> list[str]:
     shared = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/**/*.md"))
     for_users = [page for page in shared if not page.startswith(NOT_FOR_USERS)]
     return [README, GUIDE, FRAMEWORKS] + [it for it in for_users if it not in TESTED_ELSEWHERE]
 
 
-def blocks(page: str) -> List[str]:
+def blocks(page: str) -> list[str]:
     return re.findall("```python\n(.*?)```", (ROOT / page).read_text(), re.S)
 
 
@@ -85,14 +84,14 @@ def example(page: str, containing: str) -> str:
     return found[0]
 
 
-def run_example(page: str, containing: str, **placeholders: Any) -> Dict[str, Any]:
+def run_example(page: str, containing: str, **placeholders: Any) -> dict[str, Any]:
     """Runs an example in this process, and returns its variables."""
     variables = {"tenure": tenure, **placeholders}
     exec(example(page, containing), variables)
     return variables
 
 
-def examples_in_tests() -> Set[Tuple[str, str]]:
+def examples_in_tests() -> set[tuple[str, str]]:
     """Returns the page and the code of each example that a test takes."""
     call = re.compile(r"""example\(\s*([A-Z_]+),\s*("[^"]*"|'[^']*')""")
     found = set()

@@ -1,10 +1,9 @@
 """Time in tests, and in the programs that they start. No test relies on a fast machine."""
 
-from __future__ import annotations
-
 import time
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, Callable, Dict, List, Tuple
+from typing import Any
 
 from tenure._jobs import attempt as _attempt
 from tenure._jobs import thread_worker as _thread_worker
@@ -24,7 +23,7 @@ LONG = 600.0
 
 # The client has some short time limits, which a busy machine would exceed by chance. Each entry is
 # a namespace, a name in it, and the value for tests.
-LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
+LIMITS: list[tuple[dict[str, Any], str, float]] = [
     (vars(_core), "TIMEOUT", SOON),
     (vars(_core), "EXIT_TIMEOUT", SOON),
     (vars(_core), "FORK_TIMEOUT", SOON),

@@ -1,13 +1,12 @@
 """Servers on loopback for the real libraries of providers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socketserver
 import threading
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
-from typing import Any, Iterator
+from typing import Any
 from urllib.parse import parse_qs
 
 # The status and the error for each payment method. `Stripe` knows a few more faults.

@@ -1,13 +1,12 @@
 """Applications for `test_web_servers.py`. A stream pauses until a file exists."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
 import uuid
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any, AsyncIterator, Iterator, List
+from typing import Any
 
 import tenure
 from patience import SOON, until
@@ -53,7 +52,7 @@ def fastapi_app() -> Any:
     return app
 
 
-def __getattr__(name: str) -> List[Any]:
+def __getattr__(name: str) -> list[Any]:
     """Django reads `urlpatterns` during its first request, as it imports the views of a site."""
     if name != "urlpatterns":
         raise AttributeError(name)

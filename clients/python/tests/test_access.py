@@ -1,7 +1,5 @@
 """TLS, users and several endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -9,7 +7,7 @@ import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any, Dict
+from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
@@ -32,7 +30,7 @@ def hurried(endpoint: str) -> tenure.Client:
     return client
 
 
-def make_certificate(directory: Path) -> Dict[str, Any]:
+def make_certificate(directory: Path) -> dict[str, Any]:
     """Returns the TLS options for a client of the member in `directory`."""
     make = [os.environ.get("TENURE", "tenure"), "certs", "client", "admin"]
     subprocess.run([*make, "--data-dir", "data"], cwd=directory, check=True, capture_output=True)

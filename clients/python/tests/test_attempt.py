@@ -1,8 +1,6 @@
 """The transitions of a job's attempt. These tests need no server."""
 
-from __future__ import annotations
-
-from typing import Iterator
+from collections.abc import Iterator
 from unittest.mock import Mock
 
 import pytest

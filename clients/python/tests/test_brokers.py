@@ -3,14 +3,13 @@
 Only the suite `own-clients/python-frameworks` installs those libraries and runs this file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
 import signal
 import subprocess
-from typing import Any, Iterator, List
+from collections.abc import Iterator
+from typing import Any
 
 import confluent_kafka
 import pytest
@@ -116,7 +115,7 @@ def test_a_task_that_is_sent_twice_charges_once(programs: Programs, tasks: None)
 def test_a_task_is_retried_while_another_worker_runs_its_order(
     programs: Programs, tasks: None
 ) -> None:
-    workers: List[subprocess.Popen[str]] = []
+    workers: list[subprocess.Popen[str]] = []
 
     def charge_elsewhere(attempt: tenure.Attempt) -> str:
         workers.append(start_worker(programs))

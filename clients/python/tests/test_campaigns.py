@@ -1,16 +1,14 @@
 """`run_as_leader`. The conformance suite has its rules under real outages and freezes."""
 
-from __future__ import annotations
-
 import asyncio
-import builtins
 import contextlib
 import logging
 import signal
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, List, Optional
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -35,7 +33,7 @@ def never(term: object) -> Any:
 
 
 def test_the_result_is_passed_on_after_stepping_down(client: tenure.Client, name: str) -> None:
-    def work(term: tenure.Term) -> Optional[tenure.Leader]:
+    def work(term: tenure.Term) -> tenure.Leader | None:
         client.put(name, "mine", lock=term)
         return client.get_leader(name)
 
@@ -49,7 +47,7 @@ def test_the_result_is_passed_on_after_stepping_down(client: tenure.Client, name
 def test_after_a_loss_an_error_ends_only_the_term(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, loss: str
 ) -> None:
-    tokens: List[int] = []
+    tokens: list[int] = []
 
     def work(term: Any) -> None:
         tokens.append(term.token)
@@ -67,7 +65,7 @@ def test_after_a_loss_an_error_ends_only_the_term(
 def test_a_lost_response_to_the_release_does_not_repeat_the_work(
     client: tenure.Client, name: str, network: Network
 ) -> None:
-    def lose_response(request: ApiRequest) -> Optional[NoResponse]:
+    def lose_response(request: ApiRequest) -> NoResponse | None:
         if not request.url.endswith("txn:run"):
             return None
         network.intercept = lambda request: None
@@ -75,7 +73,7 @@ def test_a_lost_response_to_the_release_does_not_repeat_the_work(
         return NoResponse("cut off", sent=True)
 
     network.intercept = lose_response
-    terms: List[tenure.Term] = []
+    terms: list[tenure.Term] = []
     client.run_as_leader(name, terms.append, ttl=LONG)
 
     assert len(terms) == 1
@@ -86,9 +84,9 @@ def test_an_error_in_an_outage_ends_only_the_term_unless_the_call_is_stopped(
     client: tenure.Client, name: str, network: Network, is_stopped: bool
 ) -> None:
     stop = threading.Event()
-    tokens: List[int] = []
+    tokens: list[int] = []
 
-    def refuse_release(request: ApiRequest) -> Optional[NoResponse]:
+    def refuse_release(request: ApiRequest) -> NoResponse | None:
         if not request.url.endswith("txn:run") or len(tokens) > 1:
             return None
         stop.set() if is_stopped else skip(LONG)
@@ -132,9 +130,8 @@ def test_an_error_of_an_outage_ends_only_the_term_even_if_the_lease_lasts(
         assert client.run_as_leader(name, work, ttl=LONG) == "done"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs exception groups")
 def test_an_outage_is_found_in_a_group_of_errors(client: tenure.Client, name: str) -> None:
-    group = vars(builtins)["ExceptionGroup"]("tasks", [OUTAGE])
+    group = ExceptionGroup("tasks", [OUTAGE])
 
     assert client.run_as_leader(name, Mock(side_effect=[group, "done"]), ttl=LONG) == "done"
 
@@ -214,7 +211,7 @@ def test_closing_the_client_ends_a_campaign_that_waits(
 def test_an_exit_ends_the_call_even_if_the_cleanup_fails_after_a_loss(
     client: tenure.Client, name: str
 ) -> None:
-    terms: List[tenure.Term] = []
+    terms: list[tenure.Term] = []
 
     def work(term: tenure.Term) -> None:
         terms.append(term)
@@ -284,7 +281,7 @@ def test_a_campaign_is_refused_inside_other_work(client: tenure.Client, name: st
 
 
 def test_a_loss_cancels_the_task_and_the_next_term_waits_for_it(server: Server, name: str) -> None:
-    events: List[str] = []
+    events: list[str] = []
 
     async def work(term: tenure.AsyncTerm) -> str:
         events.append("begun")
@@ -352,7 +349,7 @@ def test_a_loop_that_is_blocked_between_the_grant_and_the_work_loses_the_lock(
     server: Server, client: tenure.Client, name: str, limits: pytest.MonkeyPatch, soon_stuck: None
 ) -> None:
     await_work = campaign.Campaign._await_work
-    stuck: List[tenure.AsyncTerm] = []
+    stuck: list[tenure.AsyncTerm] = []
 
     async def block_once(self: Any, term: tenure.AsyncTerm) -> Any:
         limits.setattr(campaign.Campaign, "_await_work", await_work)
@@ -366,7 +363,7 @@ def test_a_loop_that_is_blocked_between_the_grant_and_the_work_loses_the_lock(
         async with tenure.AsyncClient(server.address) as own:
             await own.run_as_leader(name, work, ttl=2, on_stuck=stuck.append)
 
-    terms: List[tenure.AsyncTerm] = []
+    terms: list[tenure.AsyncTerm] = []
     limits.setattr(campaign.Campaign, "_await_work", block_once)
     run(test())
 
@@ -476,7 +473,7 @@ tenure.run_as_leader(name, work, ttl=600)
 
 
 def test_on_stuck_replaces_the_exit(client: tenure.Client, name: str, soon_stuck: None) -> None:
-    stuck: List[tenure.Term] = []
+    stuck: list[tenure.Term] = []
 
     def work(term: tenure.Term) -> None:
         if not stuck:

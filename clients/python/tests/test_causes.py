@@ -1,7 +1,5 @@
 """Which errors of the work leave the outcome of `once` unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -9,9 +7,10 @@ import smtplib
 import socket
 import threading
 import urllib.request
+from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler
 from types import SimpleNamespace
-from typing import Any, Callable, Iterator
+from typing import Any
 
 import httpx
 import pytest

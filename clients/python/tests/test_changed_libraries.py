@@ -1,13 +1,12 @@
 """If a library changes its internals, its errors never prove more than before."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import smtplib
 import urllib.request
+from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
-from typing import Any, Callable, Optional
+from typing import Any
 
 import httpx
 import pytest
@@ -83,7 +82,7 @@ def test_aiohttp_must_show_an_empty_history(local: str) -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "patch", "PUT", "DELETE", "GET", "PURGE", None])
-def test_aiohttp_must_show_a_method_that_it_does_not_repeat(method: Optional[str]) -> None:
+def test_aiohttp_must_show_a_method_that_it_does_not_repeat(method: str | None) -> None:
     """After a broken connection, aiohttp sends a PUT again, and raises only the second error."""
     source = "def request(method): history = []; raise ConnectionRefusedError"
     module = load("aiohttp.client", source)

@@ -1,8 +1,7 @@
 """A deployment that renames or inserts a step while a job sleeps."""
 
-from __future__ import annotations
-
-from typing import Any, List, Sequence
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 import tenure
@@ -11,7 +10,7 @@ from patience import LONG, SOON, until
 from test_queue import working
 
 
-def handler(names: Sequence[str], ran: List[str], inserted: str = "") -> Any:
+def handler(names: Sequence[str], ran: list[str], inserted: str = "") -> Any:
     def note(name: str) -> Any:
         return lambda step: ran.append(name)
 
@@ -36,7 +35,7 @@ def charged(client: tenure.Client, name: str) -> tenure.JobHandle:
 def test_a_renamed_step_pauses_its_job_until_someone_decides(
     client: tenure.Client, name: str, charged: tenure.JobHandle, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ran: List[str] = []
+    ran: list[str] = []
 
     with working(name, handler(["pay"], ran), False):
         until(lambda: charged.status().state == "needs-decision")
@@ -52,7 +51,7 @@ def test_a_renamed_step_pauses_its_job_until_someone_decides(
 
 
 def test_an_inserted_step_pauses_no_job(name: str, charged: tenure.JobHandle) -> None:
-    ran: List[str] = []
+    ran: list[str] = []
 
     with working(name, handler(["audit", "charge"], ran, inserted="audit"), False):
         charged.result(wait=SOON)

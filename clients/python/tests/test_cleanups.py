@@ -1,9 +1,8 @@
 """The slips that Python allows around cleanups. `tests/conformance` checks the shared rules."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import Any, Callable, List
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -99,7 +98,7 @@ def test_a_cleanup_cannot_return_after_a_missed_step(
 
 @pytest.mark.parametrize("questions", [["fee", "transfer"], ["transfer", "fee"], []])
 def test_a_cleanup_continues_unless_it_misses_a_step_and_leaves_another_out(
-    client: tenure.Client, name: str, questions: List[str]
+    client: tenure.Client, name: str, questions: list[str]
 ) -> None:
     cleanup = cleanup_of_transfer(client, name)
 

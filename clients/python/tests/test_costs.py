@@ -1,10 +1,9 @@
 """What a job with steps must not spend CPU time on. These tests count, and time nothing."""
 
-from __future__ import annotations
-
 import gc
 import weakref
-from typing import Any, Iterator
+from collections.abc import Iterator
+from typing import Any
 from unittest.mock import Mock
 
 import pytest

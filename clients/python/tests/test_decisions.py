@@ -1,7 +1,5 @@
 """Decisions of the client, without a network: the tests simulate the members and the clock."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools
@@ -9,8 +7,9 @@ import json
 import math
 import pickle
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, Union
+from typing import Any
 from unittest.mock import MagicMock
 from urllib.parse import unquote_to_bytes
 
@@ -72,10 +71,10 @@ def core() -> Iterator[Core]:
 
 
 def play(
-    flow: Flow[Any], clock: Clock, responses: List[Union[ApiResponse, NoResponse]]
-) -> Union[List[ApiRequest], tenure.TenureError]:
+    flow: Flow[Any], clock: Clock, responses: list[ApiResponse | NoResponse]
+) -> list[ApiRequest] | tenure.TenureError:
     """Feeds `responses` to the tries, repeating the last one. Returns the tries, or the error."""
-    tries: List[ApiRequest] = []
+    tries: list[ApiRequest] = []
     result: object = None
     try:
         while True:
@@ -95,7 +94,7 @@ def play(
         return error
 
 
-def add(core: Core) -> Flow[Dict[str, Any]]:
+def add(core: Core) -> Flow[dict[str, Any]]:
     return core.change("/v1/counters:add", {"name": "a", "delta": 1})
 
 
@@ -312,9 +311,9 @@ GRANTED = ApiResponse(200, {"header": {}, "granted": {"attempt": "7", "attempt_t
 
 
 @pytest.fixture
-def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Flow[None]]:
+def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> list[Flow[None]]:
     """The flows that were left to the background thread."""
-    flows: List[Flow[None]] = []
+    flows: list[Flow[None]] = []
     monkeypatch.setattr(core.background, "finish", lambda _, make, *rest: flows.append(make()))
     return flows
 
@@ -324,7 +323,7 @@ def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Flow[None]]:
     "response, undo", [(GRANTED, ":fail"), (refusal("NEEDS_RECONCILE"), ":cancel-wait")]
 )
 def test_a_lost_begin_is_undone_after_any_outage(
-    core: Core, clock: Clock, backlog: List[Flow[None]], last: Any, response: Any, undo: str
+    core: Core, clock: Clock, backlog: list[Flow[None]], last: Any, response: Any, undo: str
 ) -> None:
     assert isinstance(
         play(begin(core, {"key": "a"}, "`a`"), clock, [LOST, last]), tenure.TenureError
@@ -337,14 +336,14 @@ def test_a_lost_begin_is_undone_after_any_outage(
 
 
 def test_a_late_grant_is_not_used_if_it_was_replaced(
-    core: Core, clock: Clock, backlog: List[Flow[None]]
+    core: Core, clock: Clock, backlog: list[Flow[None]]
 ) -> None:
     error = play(begin(core, {"key": "a"}, "`a`"), clock, [LOST, GRANTED, refusal("FENCED")])
     assert isinstance(error, tenure.FencedError)
 
 
 def test_a_report_outlasts_a_rate_limit_and_another_cluster(
-    core: Core, clock: Clock, backlog: List[Flow[None]]
+    core: Core, clock: Clock, backlog: list[Flow[None]]
 ) -> None:
     core.member, core.members = 0, core.members[:1]
     play(core.deliver("/v1/idempotency:complete", {}), clock, [refusal("RATE_LIMITED")])
@@ -358,7 +357,7 @@ def test_the_backlog_is_bounded_and_fair(
 ) -> None:
     monkeypatch.setattr("tenure._transport.core.BACKLOG_MAX", 3)
     monkeypatch.setattr("tenure._transport.core.BACKLOG_SLOTS", 1)
-    started: List[str] = []
+    started: list[str] = []
 
     def report(label: str) -> Flow[None]:
         started.append(label)
@@ -486,7 +485,7 @@ def test_a_form_that_was_read_before_is_the_same() -> None:
 
 
 def test_only_leases_that_last_are_renewed(core: Core) -> None:
-    started: List[str] = []
+    started: list[str] = []
 
     def renewal(name: str) -> Flow[None]:
         started.append(name)

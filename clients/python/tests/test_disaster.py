@@ -5,8 +5,6 @@ Customers pay through `once`, a job or the gate. All of them repeat their order 
 as if they had never got a response. Run this with `-s` to see the counts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -18,11 +16,12 @@ import threading
 import time
 import uuid
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, NamedTuple, Optional, Set, Tuple
+from typing import Any, NamedTuple
 
 import tenure
 from conftest import TENURE, Server
@@ -44,10 +43,10 @@ class Order(NamedTuple):
 
 class Provider:
     def __init__(self) -> None:
-        self.charges: List[str] = []
-        self.receipts: Dict[str, str] = {}
-        self.found: Set[str] = set()
-        self.delayed: Set[str] = set()
+        self.charges: list[str] = []
+        self.receipts: dict[str, str] = {}
+        self.found: set[str] = set()
+        self.delayed: set[str] = set()
 
     def charge(self, key: str, reference: str) -> str:
         time.sleep(0.02)
@@ -70,7 +69,7 @@ class Provider:
 def application(provider: Provider) -> Iterator[str]:
     """Serves the application behind the gate, with its settle hook."""
 
-    def respond(path: str, headers: Any, body: str) -> Tuple[int, str]:
+    def respond(path: str, headers: Any, body: str) -> tuple[int, str]:
         if path != "/settle":
             return 200, provider.charge(body, headers["Tenure-Key"])
         asked = json.loads(body)
@@ -98,7 +97,7 @@ def application(provider: Provider) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def command(server: Server, ready: str, *words: str) -> Iterator[Tuple[int, str]]:
+def command(server: Server, ready: str, *words: str) -> Iterator[tuple[int, str]]:
     """Runs `tenure`. Yields its process id and the match of `ready` in its output."""
     log, program = server.directory / f"{words[0]}.log", [TENURE, *words]
     env = {**os.environ, "TENURE_ENDPOINTS": server.address}
@@ -112,7 +111,7 @@ def command(server: Server, ready: str, *words: str) -> Iterator[Tuple[int, str]
 class Shop:
     def __init__(self, client: tenure.Client, gate: str, provider: Provider) -> None:
         self.client, self.gate, self.provider = client, gate, provider
-        self.paid: List[Order] = []
+        self.paid: list[Order] = []
         self.closed = threading.Event()
 
     def charge_once(self, order: Order) -> str:
@@ -127,7 +126,7 @@ class Shop:
             settle=settle if order.has_settle else None,
         ).text
 
-    def try_to_pay(self, order: Order) -> Optional[str]:
+    def try_to_pay(self, order: Order) -> str | None:
         """Returns the receipt, or `None` if the customer should try again."""
         if order.channel == "gate":
             path = "/pay" if order.has_settle else "/control"
@@ -166,7 +165,7 @@ class Shop:
         until(lambda: min(by_channel(self.paid[start:]).values()) >= ORDERS, "enough orders")
 
 
-def by_channel(orders: List[Order]) -> Dict[str, int]:
+def by_channel(orders: list[Order]) -> dict[str, int]:
     return {channel: sum(order.channel == channel for order in orders) for channel in CHANNELS}
 
 
@@ -218,7 +217,7 @@ def test_nobody_pays_twice_across_a_restore(own_server: Server, tmp_path: Path) 
             return sum(int(counts[state]) for state in states)
 
         until(lambda: not unfinished_jobs(), "the end of all jobs")
-        page: Dict[str, Any] = {"all_scopes": True, "state": "needs-reconcile"}
+        page: dict[str, Any] = {"all_scopes": True, "state": "needs-reconcile"}
         while page.get("after") != "":
             listed = client.read("idempotency", page)
             assert listed["records"] == []

@@ -1,9 +1,8 @@
 """The project of `docs/guides/django.md`, run with `manage.py`."""
 
-from __future__ import annotations
-
 import signal
-from typing import Any, Dict, Iterator
+from collections.abc import Iterator
+from typing import Any
 
 import psycopg
 import pytest
@@ -53,7 +52,7 @@ def run_in_project(programs: Programs, code: str) -> str:
     return programs.run("-c", f"import django, os; django.setup()\n{code}")
 
 
-def create_project(programs: Programs, system: str, database: Dict[str, Any]) -> None:
+def create_project(programs: Programs, system: str, database: dict[str, Any]) -> None:
     """Follows the guide, and places two orders."""
     settings = f"INSTALLED_APPS = ['orders']\nDATABASES = {{'default': {database!r}}}\n"
     files = {**FILES, "settings.py": settings, "orders/migrations/outbox.sql": guard_sql(system)}

@@ -1,11 +1,10 @@
 """Host names, with a resolver that the tests control."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import queue
-from typing import Any, Iterator, List
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 import tenure
@@ -16,11 +15,11 @@ from tenure._transport.flows import ApiRequest, Pause
 
 
 @pytest.fixture
-def answers(name: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[queue.Queue[List[str]]]:
+def answers(name: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[queue.Queue[list[str]]]:
     """Each lookup waits for the next list in this queue, and fails if that list is empty."""
-    answers: queue.Queue[List[str]] = queue.Queue()
+    answers: queue.Queue[list[str]] = queue.Queue()
 
-    def resolve(host: str) -> List[str]:
+    def resolve(host: str) -> list[str]:
         if host == name and (found := answers.get()):
             return found
         raise OSError("no such name")

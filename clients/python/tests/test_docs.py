@@ -3,15 +3,14 @@
 `test_docs_snippets.py` has the examples that are not whole programs.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sqlite3
 import sys
 import threading
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Iterator, List, Tuple
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -207,7 +206,7 @@ def test_unittest_needs_no_other_package(programs: Programs, files: None) -> Non
     assert "Ran 1 test" in output and output.endswith("OK\n"), output
 
 
-def public_items() -> Iterator[Tuple[str, Any]]:
+def public_items() -> Iterator[tuple[str, Any]]:
     for module in (tenure, testing):
         for name in module.__all__:
             item = getattr(module, name)
@@ -267,7 +266,7 @@ def test_the_handlers_in_the_guide_to_waits_finish(monkeypatch: pytest.MonkeyPat
 
 def test_the_long_loop_mails_each_member_once(monkeypatch: pytest.MonkeyPatch) -> None:
     members = list(range(1, 121))
-    mailed: List[int] = []
+    mailed: list[int] = []
     has_mailed_last = threading.Event()
 
     def send_news(member: int, news: str) -> None:

@@ -1,7 +1,5 @@
 """The examples in the guides to leaders, settings and discovery."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from unittest.mock import Mock

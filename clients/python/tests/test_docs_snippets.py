@@ -1,7 +1,5 @@
 """The short examples in the guides. Each test supplies the names that its example leaves open."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -9,8 +7,9 @@ import signal
 import sys
 import textwrap
 import threading
+from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any, Iterator, List
+from typing import Any
 from unittest.mock import Mock, call
 from zoneinfo import ZoneInfo
 
@@ -247,9 +246,9 @@ def count_jobs(server: Server, queue: str, *states: str) -> int:
     return sum(int(counts[state]) for state in states)
 
 
-def deliveries(queue: str, count: int) -> List[str]:
+def deliveries(queue: str, count: int) -> list[str]:
     """Runs jobs one at a time until `count` have run, and returns their payloads."""
-    payloads: List[str] = []
+    payloads: list[str] = []
     with running(tenure.worker(queue, lambda job: payloads.append(job.text))):
         until(lambda: len(payloads) >= count, "the deliveries")
     return payloads
@@ -464,7 +463,7 @@ def test_a_429_snoozes_the_job_without_using_its_only_attempt() -> None:
     [(["ch_7"], "paid", 0), ([CardError()], "declined", 1), ([TimeoutError(), "ch_7"], "paid", 0)],
     ids=["paid", "declined", "timeout"],
 )
-def test_only_a_declined_card_is_restocked(charges: List[Any], result: str, restocks: int) -> None:
+def test_only_a_declined_card_is_restocked(charges: list[Any], result: str, restocks: int) -> None:
     restock = Mock(return_value=None)
     names = {"charge": Mock(side_effect=charges), "restock": restock, "CardError": CardError}
     checkout = function_of("def function(job)", example(STEPS, '"restock", restock'), **names)

@@ -1,10 +1,7 @@
 """The examples at the end of the tour's chapters, and the one in the tutorial."""
 
-from __future__ import annotations
-
 import subprocess
 import uuid
-from typing import Optional
 from unittest.mock import Mock, call
 
 import pytest
@@ -38,7 +35,7 @@ from tenure.testing import Server
 pytestmark = pytest.mark.usefixtures("tenure_server")
 
 
-def text_of(key: str) -> Optional[str]:
+def text_of(key: str) -> str | None:
     entry = tenure.get(key)
     return entry.text if entry else None
 

@@ -1,16 +1,15 @@
 """Every duration can be a `timedelta`, and anything but that or a number is refused by its name."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
 import json
 import math
 import sqlite3
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any, Callable, Dict, Iterator, List, Tuple
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -45,7 +44,7 @@ def hold(lock: Any) -> Any:
 
 
 JOB = "delay visibility retention expire_after"
-CALLS: List[Tuple[str, Call]] = [
+CALLS: list[tuple[str, Call]] = [
     ("timeout", lambda c, n, **o: type(c)(**o)),
     ("timeout", lambda c, n, **o: c.put(n, "", **o)),
     ("timeout", lambda c, n, **o: c.update(n, lambda text: "", **o)),
@@ -71,21 +70,21 @@ CALLS: List[Tuple[str, Call]] = [
     ("key_retention", lambda c, n, **o: stocked(c, n, lambda _: c.pool(n).take(1, **o))),
     ("ttl", lambda c, n, **o: c.registry().register(n, "10.0.0.1", **o)),
 ]
-WAITS: List[Tuple[str, Call]] = [
+WAITS: list[tuple[str, Call]] = [
     ("timeout", lambda c, n, **o: then(c.lock(n).acquire(), lambda held: held.wait_lost(**o))),
     ("timeout", lambda c, n, **o: then(c.follow_leader(n), lambda it: it.wait_changed(**o))),
     ("wait", lambda c, n, **o: then(c.enqueue(n, ""), lambda job: job.result(**o))),
 ]
 
 
-def each_option(calls: List[Tuple[str, Call]]) -> pytest.MarkDecorator:
+def each_option(calls: list[tuple[str, Call]]) -> pytest.MarkDecorator:
     cases = [(option, call) for options, call in calls for option in options.split()]
     return pytest.mark.parametrize("option, call", cases)
 
 
 @pytest.fixture(params=["threads", "asyncio"])
 def run(request: Any, server: Server, name: str) -> Call:
-    async def with_asyncio(call: Call, options: Dict[str, Any]) -> None:
+    async def with_asyncio(call: Call, options: dict[str, Any]) -> None:
         async with tenure.AsyncClient(server.address) as client:
             result = call(client, name, **options)
             if inspect.isawaitable(result):

@@ -1,6 +1,6 @@
 """How to test your own code. The fixture `tenure_server` gives each test an empty server."""
 
-from typing import Callable
+from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest

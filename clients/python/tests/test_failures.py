@@ -1,13 +1,12 @@
 """Which errors of real libraries prove an outcome."""
 
-from __future__ import annotations
-
 import errno
 import json
 import smtplib
 import sqlite3
 import urllib.request
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 
 import flask

@@ -1,13 +1,12 @@
 """The fence by default, with Python's threads, tasks and forks. The conformance suite has more."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import json
 import os
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, Dict, Iterator, List, Optional
+from typing import Any
 
 import pytest
 import tenure
@@ -16,7 +15,7 @@ from patience import LONG, SOON, skip
 from tenure._transport.flows import ApiRequest, ApiResponse, Reply
 from test_locks import force_release
 
-WRITES: Dict[str, Callable[..., object]] = {
+WRITES: dict[str, Callable[..., object]] = {
     "put": lambda client, key, **options: client.put(key, "x", **options),
     "delete": lambda client, key, **options: client.delete(key, **options),
     "update": lambda client, key, **options: client.update(key, lambda text: "x", **options),
@@ -26,7 +25,7 @@ WRITES: Dict[str, Callable[..., object]] = {
 }
 
 
-def required_locks(network: Network) -> List[str]:
+def required_locks(network: Network) -> list[str]:
     """The locks that the last put has required."""
     *_, last = (one for one in network.requests if one.url.endswith("kv:put"))
     return [lock["name"] for lock in json.loads(last.body).get("require_locks", [])]
@@ -133,7 +132,7 @@ def test_a_task_that_outlives_its_term_can_write_unless_the_term_was_lost(
 ) -> None:
     async def main() -> None:
         may_write = asyncio.Event()
-        tasks: List[asyncio.Task[int]] = []
+        tasks: list[asyncio.Task[int]] = []
 
         async def write_later() -> int:
             await may_write.wait()
@@ -158,7 +157,7 @@ def test_a_task_that_outlives_its_term_can_write_unless_the_term_was_lost(
 def test_a_write_that_the_release_overtakes_is_sent_again_unless_it_may_have_happened(
     client: tenure.Client, name: str, network: Network, outcome: str
 ) -> None:
-    def overtake(request: ApiRequest) -> Optional[Reply]:
+    def overtake(request: ApiRequest) -> Reply | None:
         if not request.url.endswith("kv:put"):
             return None
         network.intercept = lambda request: None

@@ -1,7 +1,5 @@
 """The loop that all followers share: waits for a change, callbacks and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import gc
@@ -9,7 +7,7 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, List, Optional, Tuple
+from typing import Any
 
 import pytest
 import tenure
@@ -66,7 +64,7 @@ def test_a_wait_returns_an_earlier_change_once(client: tenure.Client, name: str)
 
 
 def test_a_change_wakes_all_waiters(server: Server, client: tenure.Client, name: str) -> None:
-    async def test() -> List[bool]:
+    async def test() -> list[bool]:
         async with tenure.AsyncClient(server.address) as own:
             settings = await own.settings(name, 0)
             waits = [asyncio.ensure_future(settings.wait_changed(SOON)) for _ in range(3)]
@@ -102,7 +100,7 @@ def test_a_follower_of_a_test_ends_with_that_test(client: tenure.Client, name: s
 
 
 def test_only_a_callback_keeps_a_dropped_follower_alive(client: tenure.Client, name: str) -> None:
-    seen: List[int] = []
+    seen: list[int] = []
     client.settings(name, 0, on_change=seen.append)
     client.settings(name, 0)
     assert seen == [0]
@@ -115,7 +113,7 @@ def test_only_a_callback_keeps_a_dropped_follower_alive(client: tenure.Client, n
 
 
 def test_a_closed_follower_ignores_changes(client: tenure.Client, name: str) -> None:
-    seen: List[int] = []
+    seen: list[int] = []
     with client.settings(name, 0, on_change=seen.append) as closed:
         witness = client.settings(name, 0)
 
@@ -154,7 +152,7 @@ def test_an_async_callback_is_awaited_on_the_loop_and_skips_to_the_newest_value(
     server: Server, client: tenure.Client, name: str
 ) -> None:
     async def test() -> None:
-        seen: asyncio.Queue[Tuple[int, object]] = asyncio.Queue()
+        seen: asyncio.Queue[tuple[int, object]] = asyncio.Queue()
         may_return = asyncio.Event()
         loop = asyncio.get_running_loop()
 
@@ -183,7 +181,7 @@ def test_an_async_callback_is_awaited_on_the_loop_and_skips_to_the_newest_value(
 def test_after_its_event_loop_has_ended_only_a_plain_callback_continues(
     server: Server, client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    seen: List[int] = []
+    seen: list[int] = []
     own = tenure.AsyncClient(server.address)
     asyncio.run(own.settings(name, 0, on_change=seen.append))
     asyncio.run(own.settings(name, 0, on_change=lambda value: asyncio.sleep(0)))
@@ -216,7 +214,7 @@ def test_a_forked_child_gets_the_change_that_a_slow_callback_has_missed(
 ) -> None:
     parent = os.getpid()
     may_return = threading.Event()
-    seen: List[int] = []
+    seen: list[int] = []
 
     def on_change(value: int) -> None:
         if value and os.getpid() == parent:
@@ -246,9 +244,9 @@ def test_a_silent_member_is_left_without_a_warning(
         settings = client.settings(name, 0)
         silent = client._core.members[client._core.member]
         healthy = client._core.members[1 - client._core.member]
-        unanswered: List[ApiRequest] = []
+        unanswered: list[ApiRequest] = []
 
-        def go_silent(request: ApiRequest) -> Optional[Reply]:
+        def go_silent(request: ApiRequest) -> Reply | None:
             is_affected = request.url.startswith(silent) and name.encode() in request.body
             if not is_affected or not (unanswered or is_wait(request)):
                 return None
@@ -281,9 +279,9 @@ def test_each_kind_of_failure_is_logged_once_and_so_is_its_end(
     client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail_three_times(reply: Reply) -> None:
-        failures: List[ApiRequest] = []
+        failures: list[ApiRequest] = []
 
-        def intercept(request: ApiRequest) -> Optional[Reply]:
+        def intercept(request: ApiRequest) -> Reply | None:
             if name.encode() not in request.body:
                 return None
             failures.append(request)
@@ -311,7 +309,7 @@ def test_each_kind_of_failure_is_logged_once_and_so_is_its_end(
 def test_a_follower_slows_down_to_polling_if_all_waits_are_refused(
     client: tenure.Client, name: str, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pauses: List[float] = []
+    pauses: list[float] = []
 
     def skip_pause(seconds: float) -> Pause:
         pauses.append(seconds)

@@ -1,12 +1,11 @@
 """The documented form of a leader inside gunicorn."""
 
-from __future__ import annotations
-
 import re
 import signal
 import urllib.request
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Iterator, List, Tuple
+from typing import Any
 
 import pytest
 import tenure
@@ -47,7 +46,7 @@ FLAGS = {
 @pytest.fixture(params=FLAGS)
 def gunicorn(
     request: Any, programs: Programs, client: tenure.Client, name: str
-) -> Iterator[Tuple[Any, str]]:
+) -> Iterator[tuple[Any, str]]:
     """Two workers, one of which leads. No ttl and no timeout ends during the test."""
     configuration = example(FRAMEWORKS, "def worker_exit").replace('"scheduler"', repr(name))
     configuration = configuration.replace('{"stop"', f'{{"ttl": {LONG}, "stop"')
@@ -70,12 +69,12 @@ def gunicorn(
         server.wait(SOON)
 
 
-def terms(programs: Programs) -> List[str]:
+def terms(programs: Programs) -> list[str]:
     return [event for event in programs.lines("events") if event != "serves"]
 
 
 def test_a_stop_finishes_the_request_and_the_work_and_steps_down(
-    gunicorn: Tuple[Any, str], programs: Programs, client: tenure.Client, name: str
+    gunicorn: tuple[Any, str], programs: Programs, client: tenure.Client, name: str
 ) -> None:
     server, url = gunicorn
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -96,7 +95,7 @@ def test_a_stop_finishes_the_request_and_the_work_and_steps_down(
     assert (lock["holders"], lock["waiters"]) == ([], [])
 
 
-def test_after_a_reload_another_worker_leads(gunicorn: Tuple[Any, str], programs: Programs) -> None:
+def test_after_a_reload_another_worker_leads(gunicorn: tuple[Any, str], programs: Programs) -> None:
     server, _ = gunicorn
 
     server.send_signal(signal.SIGHUP)

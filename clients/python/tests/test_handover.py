@@ -1,7 +1,5 @@
 """A stopping worker hands its jobs over between two steps."""
 
-from __future__ import annotations
-
 import contextvars
 import math
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """HTTP and batches, against servers that follow a script."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -10,8 +8,9 @@ import select
 import socket
 import sys
 import threading
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Awaitable, Callable, Iterator, List, Optional, Tuple
+from typing import Any
 
 import pytest
 import tenure
@@ -44,7 +43,7 @@ def each_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(http_messages, "HAS_HTTPTOOLS", request.param == "httptools")
 
 
-def parse(data: bytes, piece_size: int) -> Tuple[Optional[ApiResponse], bool]:
+def parse(data: bytes, piece_size: int) -> tuple[ApiResponse | None, bool]:
     parser = ResponseParser()
     for piece in [data[at : at + piece_size] for at in range(0, len(data), piece_size)] + [b""]:
         if response := parser.feed(piece):
@@ -142,14 +141,14 @@ class Scripted:
 
     def __init__(self) -> None:
         self.respond: Callable[[str, Json], bytes] = lambda path, body: HELLO
-        self.requests: List[Tuple[str, Json]] = []
-        self.connections: List[socket.socket] = []
+        self.requests: list[tuple[str, Json]] = []
+        self.connections: list[socket.socket] = []
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
     @property
-    def paths(self) -> List[str]:
+    def paths(self) -> list[str]:
         return [path for path, _ in self.requests]
 
     def _accept(self) -> None:
@@ -509,7 +508,7 @@ class Busy:
             self.released.wait(TIMEOUT)
         return (self.batch if path == "/v1/batch" else member)(path, body)
 
-    def gather(self) -> List[Future[int]]:
+    def gather(self) -> list[Future[int]]:
         """Starts three calls that form a batch, one after another."""
         gathering, calls = self.client._core._http._gathering, []
         for by in range(3):
@@ -532,7 +531,7 @@ def busy(scripted: Scripted, monkeypatch: pytest.MonkeyPatch) -> Iterator[Busy]:
 
 @pytest.mark.parametrize("instead", [None, Scripted.CLOSE, http(404, {"code": "NOT_FOUND"})])
 def test_threads_gather_behind_a_request(
-    scripted: Scripted, busy: Busy, instead: Optional[bytes]
+    scripted: Scripted, busy: Busy, instead: bytes | None
 ) -> None:
     busy.batch = lambda path, body: instead or member(path, body)
     calls = busy.gather()

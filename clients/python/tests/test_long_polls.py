@@ -1,8 +1,6 @@
 """The time limits of long polls through `read` and `change`."""
 
-from __future__ import annotations
-
-from typing import Any, Dict
+from typing import Any
 
 import pytest
 import tenure
@@ -33,8 +31,8 @@ def test_a_long_poll_gets_its_time(
     monkeypatch: pytest.MonkeyPatch,
     method: str,
     call: str,
-    body: Dict[str, Any],
-    options: Dict[str, Any],
+    body: dict[str, Any],
+    options: dict[str, Any],
     limit: float,
 ) -> None:
     monkeypatch.setattr("tenure._transport.retries.now", lambda: 0)

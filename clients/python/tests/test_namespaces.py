@@ -1,17 +1,16 @@
 """A misspelt namespace is an error, and never looks like an empty one."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
-from typing import Any, Callable, Dict
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 import tenure
 from conftest import Server
 from patience import SOON
 
-READS: Dict[str, Callable[[Any], Any]] = {
+READS: dict[str, Callable[[Any], Any]] = {
     "get": lambda client: client.get("a"),
     "list": lambda client: client.list("a"),
     "update": lambda client: client.update("a", lambda text: pytest.fail("it has got a value")),

@@ -1,7 +1,5 @@
 """The results, keys and retention of `once`, and how it settles an unknown outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime
@@ -12,7 +10,7 @@ import os
 import pickle
 import subprocess
 import uuid
-from typing import Any, List
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -98,7 +96,7 @@ def test_keys_follow_the_rules_of_all_clients() -> None:
 
 
 def test_ids_are_keys(client: tenure.Client) -> None:
-    class MailKind(str, enum.Enum):
+    class MailKind(str, enum.Enum):  # noqa: UP042 (its `str()` is not its value)
         WELCOME = "welcome"
 
     id = uuid.uuid4()
@@ -163,7 +161,7 @@ def leave_unknown(client: tenure.Client, key: str, **options: Any) -> str:
 
 
 def test_settle_gets_the_facts_and_stores_a_result(client: tenure.Client, name: str) -> None:
-    asked: List[tenure.UnknownAttempt] = []
+    asked: list[tenure.UnknownAttempt] = []
 
     async def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
         asked.append(attempt)

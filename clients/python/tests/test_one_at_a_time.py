@@ -1,14 +1,13 @@
 """Steps run one at a time. Parallel work uses `once` calls inside one step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Callable, List
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -94,8 +93,8 @@ def test_a_task_that_the_handler_leaves_behind_makes_the_job_dead(
 def test_every_call_after_a_success_is_reported(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs: List[tenure.Job] = []
-    errors: List[str] = []
+    jobs: list[tenure.Job] = []
+    errors: list[str] = []
 
     with working(name, jobs.append, False, on_error=lambda error, job: errors.append(str(error))):
         client.enqueue(name, "").result(wait=SOON)
@@ -298,7 +297,7 @@ def test_the_guides_payouts_are_not_repeated_under_a_new_effect_key_of_their_ste
 def test_once_calls_that_outlive_their_attempt_are_stored(client: tenure.Client, name: str) -> None:
     async_client = tenure.AsyncClient()
     sellers = ["ada", "bob", "eve"]
-    paid: List[str] = []
+    paid: list[str] = []
 
     async def handle(job: tenure.Job) -> None:
         async def pay(seller: str, attempt: tenure.Attempt) -> None:

@@ -1,12 +1,9 @@
 """Begun work survives an outage. `test_decisions.py` has the limits of a single call."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import json
-import sys
-from typing import Any, List, Optional
+from typing import Any
 from unittest.mock import Mock
 
 import flask
@@ -25,7 +22,7 @@ REFUSED = NoResponse("connection refused", sent=False)
 def delay_next(network: Network, call: str) -> None:
     """Fails the next try of this call, after more than the client's timeout and any lease."""
 
-    def intercept(request: ApiRequest) -> Optional[NoResponse]:
+    def intercept(request: ApiRequest) -> NoResponse | None:
         if not request.url.endswith(call):
             return None
         network.intercept = lambda request: None
@@ -39,7 +36,7 @@ def deliver(client: tenure.Client, queue: str, handler: Any, is_async: bool = Fa
     """Runs one job, and returns its record. No other call is open while the handler runs, so it may
     advance the clock."""
     id = client.enqueue(queue, "", max_attempts=1).id
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
 
     def handle(job: tenure.Job) -> Any:
         jobs.append(job)
@@ -51,7 +48,7 @@ def deliver(client: tenure.Client, queue: str, handler: Any, is_async: bool = Fa
 
 
 def test_only_begun_work_waits(client: tenure.Client, name: str, network: Network) -> None:
-    contexts: List[contextvars.Context] = []
+    contexts: list[contextvars.Context] = []
 
     def work(_: object) -> str:
         contexts.append(contextvars.copy_context())
@@ -213,7 +210,7 @@ def test_a_grant_is_given_back_if_the_job_was_cancelled_meanwhile(
 def test_only_unprotected_work_is_cancelled(
     client: tenure.Client, name: str, no_renewals: None, has_protected: bool
 ) -> None:
-    events: List[str] = []
+    events: list[str] = []
 
     async def handle(job: tenure.Job) -> None:
         is_charging = asyncio.Event()
@@ -249,7 +246,6 @@ def test_only_unprotected_work_is_cancelled(
     assert events == (["cancelled", "charged"] if has_protected else ["cancelled"])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="tasks do not count their cancellations")
 def test_unprotected_work_is_cancelled_in_a_task_that_is_not_awaited_yet(
     client: tenure.Client, name: str, no_renewals: None
 ) -> None:
@@ -267,7 +263,7 @@ def test_unprotected_work_is_cancelled_in_a_task_that_is_not_awaited_yet(
                 await task
             events.append("cancelled")
 
-    events: List[str] = []
+    events: list[str] = []
     assert deliver(client, name, handle, is_async=True)["state"] == "dead"
     assert events == ["cancelled"]
 
@@ -277,7 +273,7 @@ def test_a_worker_survives_the_start_of_access_control(
 ) -> None:
     refusals = [ApiResponse(401, b'{"code": "UNAUTHENTICATED"}')]
 
-    def intercept(request: ApiRequest) -> Optional[ApiResponse]:
+    def intercept(request: ApiRequest) -> ApiResponse | None:
         return refusals.pop() if refusals and request.url.endswith(":receive") else None
 
     network.intercept = intercept

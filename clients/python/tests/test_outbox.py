@@ -1,17 +1,16 @@
 """`add_to_outbox`, with the real database libraries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
 import sqlite3
 import time
 import unittest
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Callable, Iterator, List, Tuple
+from typing import Any
 
 import asyncpg
 import django_site  # noqa: F401
@@ -35,7 +34,7 @@ from test_traces import Traces, remote, traces  # noqa: F401
 
 # Contains the placeholders of all drivers.
 PAYLOAD = "é 100% %s ? :queue $1 '"
-NOW = datetime.now(timezone.utc)
+NOW = datetime.now(UTC)
 DAY = 24 * 3600
 
 
@@ -61,7 +60,7 @@ class Database:
             return "postgres:///postgres"
         return f"sqlite://{self.file}"
 
-    def committed(self, columns: str = "queue, payload") -> List[Tuple[Any, ...]]:
+    def committed(self, columns: str = "queue, payload") -> list[tuple[Any, ...]]:
         with closing(self.connect()) as reader:
             return list(reader.execute(f"select {columns} from tenure_outbox order by id"))
 
@@ -96,7 +95,7 @@ def not_in_a_transaction() -> Any:
     return pytest.raises(tenure.InvalidError, match="tx is not in a transaction")
 
 
-def on(*cases: Tuple[str, str]) -> pytest.MarkDecorator:
+def on(*cases: tuple[str, str]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("database", "driver"), cases, indirect=["database"])
 
 
@@ -204,7 +203,7 @@ def test_djangos_tests_need_an_atomic_block_too(
 @drivers
 def test_sqlalchemys_row_follows_the_transaction(database: Database, driver: str) -> None:
     engine = sqlalchemy.create_engine(database.url(driver), poolclass=sqlalchemy.NullPool)
-    handles: List[Any] = [engine.connect(), Session(engine), scoped_session(sessionmaker(engine))]
+    handles: list[Any] = [engine.connect(), Session(engine), scoped_session(sessionmaker(engine))]
 
     for tx in handles:
         with closing(tx):
@@ -240,7 +239,7 @@ def test_async_sqlalchemys_row_follows_the_transaction(database: Database, drive
     scoped = sqlalchemy_asyncio.async_scoped_session(sessions, asyncio.current_task)
 
     async def test() -> None:
-        handles: List[Any] = [await engine.connect(), sessions(), scoped]
+        handles: list[Any] = [await engine.connect(), sessions(), scoped]
         for tx in handles:
             with pytest.raises(tenure.InvalidError, match=r"await tenure\.add_to_outbox_async"):
                 tenure.add_to_outbox(tx, "refused", PAYLOAD)
@@ -330,8 +329,8 @@ def test_the_time_of_a_job_is_a_column(
     monkeypatch.setattr(time, "time", lambda: 2e9)
 
     tenure.add_to_outbox(tx, "mails", "", delay=800 * DAY)
-    tenure.add_to_outbox(tx, "mails", "", at=datetime.fromtimestamp(3e9, timezone.utc))
-    tenure.add_to_outbox(tx, "mails", "", at=datetime.fromtimestamp(0, timezone.utc))
+    tenure.add_to_outbox(tx, "mails", "", at=datetime.fromtimestamp(3e9, UTC))
+    tenure.add_to_outbox(tx, "mails", "", at=datetime.fromtimestamp(0, UTC))
     tx.commit()
 
     times = [(2e9 + 800 * DAY) * 1000, 3e12, 1e11]
@@ -394,7 +393,7 @@ def test_a_job_arrives_with_its_options_and_its_trace(
     tenure.add_to_outbox(tx, name, "later", delay=400 * DAY)
     tx.commit()
     options = json.loads(database.committed("options")[0][0])
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
 
     def handle(job: tenure.Job) -> None:
         jobs.append(job)
@@ -432,7 +431,7 @@ def test_a_job_arrives_with_its_options_and_its_trace(
 def test_an_ended_attempt_cannot_add_a_job(
     database: Database, client: tenure.Client, name: str, is_async: bool
 ) -> None:
-    refusals: List[str] = []
+    refusals: list[str] = []
 
     def fail(step: tenure.Attempt) -> None:
         raise TimeoutError

@@ -1,11 +1,8 @@
 """200 jobs for an API that allows five calls in any second. `pytest -s` shows the figures."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time
-from typing import List
 
 import tenure
 from patience import LONG, SOON
@@ -13,8 +10,8 @@ from test_queue import working
 
 
 def test_no_job_dies_at_a_rate_limited_api(client: tenure.Client, name: str) -> None:
-    accepted: List[float] = []
-    refused: List[float] = []
+    accepted: list[float] = []
+    refused: list[float] = []
     api = threading.Lock()
 
     def call_api(job: tenure.Job) -> str:

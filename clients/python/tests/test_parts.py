@@ -1,11 +1,8 @@
 """The plan of the package: each part uses only itself and the parts before it."""
 
-from __future__ import annotations
-
 import ast
 from importlib.util import resolve_name
 from pathlib import Path
-from typing import List
 
 import pytest
 
@@ -14,9 +11,9 @@ PARTS = ["_transport", "_leases", "_once", "_jobs", "_web", "_primitives"]
 FACADE = ["__init__.py", "__main__.py", "_client.py", "_default.py", "testing.py"]
 
 
-def upward_imports(package: str, source: str) -> List[str]:
+def upward_imports(package: str, source: str) -> list[str]:
     """Includes imports that are only for types, or inside functions."""
-    imported: List[str] = []
+    imported: list[str] = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             imported += [alias.name for alias in node.names]

@@ -1,7 +1,5 @@
 """Processes that fork, sleep or end."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import multiprocessing
@@ -9,8 +7,8 @@ import os
 import shutil
 import signal
 import threading
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable
 
 import pytest
 import tenure

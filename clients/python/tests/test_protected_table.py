@@ -1,10 +1,9 @@
 """A table that demands its fence, with the libraries in which a fence is easy to lose."""
 
-from __future__ import annotations
-
 import unittest
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
-from typing import Any, Iterator
+from typing import Any
 
 import django_site  # noqa: F401
 import psycopg

@@ -1,7 +1,5 @@
 """Workers: heartbeats, failures, and how they stop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -15,8 +13,9 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Dict, Iterator, List, Optional
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -31,8 +30,8 @@ from tenure._transport.flows import ApiRequest, ApiResponse, Do, Flow, NoRespons
 from tenure._transport.http import Http
 
 
-def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
-    found: Dict[str, Any] = client.read("jobs:get", {"id": job})["job"]
+def read_job(client: tenure.Client, job: str) -> dict[str, Any]:
+    found: dict[str, Any] = client.read("jobs:get", {"id": job})["job"]
     return found
 
 
@@ -58,7 +57,7 @@ class Running:
 
 @contextlib.contextmanager
 def working(
-    queue: str, handler: Any, is_async: bool, address: Optional[str] = None, **options: Any
+    queue: str, handler: Any, is_async: bool, address: str | None = None, **options: Any
 ) -> Iterator[None]:
     """Runs a worker of either kind during a block."""
     client = tenure.AsyncClient(address) if is_async else tenure.Client(address)
@@ -106,7 +105,7 @@ def test_a_job_that_comes_while_a_worker_stops_goes_to_another(
     client: tenure.Client, name: str
 ) -> None:
     client.enqueue(name, "first", delay=0)
-    done: List[str] = []
+    done: list[str] = []
     # If this worker kept the second job, the other one would wait for the whole visibility.
     with Running(client.worker(name, lambda job: done.append(job.text), visibility=LONG)) as worker:
         until(lambda: done and receivers(client, name) == 1, "the wait of the worker")
@@ -227,7 +226,7 @@ def test_a_job_that_is_not_renewed_is_lost_at_its_next_check(
     client: tenure.Client, name: str, network: Network
 ) -> None:
     dropped = NoResponse("the test has dropped it", sent=False)
-    seen: List[str] = []
+    seen: list[str] = []
 
     def work(job: tenure.Job) -> None:
         network.intercept = lambda it: dropped if it.url.endswith("heartbeat") else None
@@ -344,7 +343,7 @@ tenure.worker(sys.argv[1], work, grace=0.2).run()
 def test_an_exception_is_logged_and_passed_to_the_hook(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool
 ) -> None:
-    seen: List[object] = []
+    seen: list[object] = []
 
     def address_of(job: tenure.Job) -> object:
         return job.json()["customer"]
@@ -432,10 +431,10 @@ def test_an_ack_is_sent_with_the_next_receive(
 def test_an_ack_is_sent_alone_if_its_receive_fails(
     client: tenure.Client, name: str, is_async: bool, network: Network
 ) -> None:
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
     lost_before_the_failure = []
 
-    def intercept(request: ApiRequest) -> Optional[NoResponse]:
+    def intercept(request: ApiRequest) -> NoResponse | None:
         if b'"receive":' not in request.body:
             return None
         lost_before_the_failure.append(jobs[0]._lease.lost())
@@ -465,7 +464,7 @@ def test_a_worker_continues_after_a_refused_ack(
 def test_a_refused_heartbeat_during_the_wait_of_an_ack_is_not_an_error(
     client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
     on_error = Mock()
     id = client.enqueue(name, "").id
 
@@ -493,9 +492,9 @@ def await_state(client: tenure.Client, job: str, state: str) -> None:
     until(lambda: read_job(client, job)["state"] == state, f"the state {state}")
 
 
-def receive_in(request: ApiRequest) -> Dict[str, Any]:
+def receive_in(request: ApiRequest) -> dict[str, Any]:
     """The receive call in a request, or nothing."""
-    body: Dict[str, Any] = json.loads(request.body)
+    body: dict[str, Any] = json.loads(request.body)
     return body if request.url.endswith("queues:receive") else body.get("receive", {})
 
 
@@ -514,7 +513,7 @@ def test_a_lost_response_costs_no_attempt(
         lose_response(client, it) if receive_in(it).get("sequence") == lost else None
     )
     ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(3)]
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
     with working(name, jobs.append, is_async, visibility=LONG):
         await_state(client, ids[-1], "done")
     assert [(job.id, job.attempt) for job in jobs] == [(id, 1) for id in ids]
@@ -524,7 +523,7 @@ def test_a_lost_response_costs_no_attempt(
 def test_a_worker_that_stops_after_a_lost_response_returns_the_job(
     client: tenure.Client, name: str, is_async: bool, network: Network
 ) -> None:
-    def intercept(request: ApiRequest) -> Optional[NoResponse]:
+    def intercept(request: ApiRequest) -> NoResponse | None:
         if not receive_in(request):
             return None
         reply = lose_response(client, request)
@@ -597,7 +596,7 @@ def test_a_receive_gets_more_time_after_two_timeouts_in_a_row(
 
     worker._end_receiver = Mock()
     with contextlib.closing(receive_loop()) as loop:
-        tries: List[Any] = [next(loop)]
+        tries: list[Any] = [next(loop)]
         for _ in range(2):
             skip(8)
             tries.append(loop.send(NoResponse("timed out", sent=True)))
@@ -637,7 +636,7 @@ def after_timeout(then: Any, is_async: bool) -> Any:
 def test_an_attempt_that_times_out_fails_and_is_reported(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool
 ) -> None:
-    errors: List[Exception] = []
+    errors: list[Exception] = []
     work = (lambda job: asyncio.sleep(LONG)) if is_async else lambda job: until(job.check)
     client.change("queues:configure", {"queue": name, "settings": {"backoff_first_ms": 10}})
     id = client.enqueue(name, "", max_attempts=2).id
@@ -664,7 +663,7 @@ def test_only_an_explicit_decision_counts_after_a_handler_saw_its_timeout(
     client: tenure.Client,
     name: str,
     is_async: bool,
-    error: Optional[Exception],
+    error: Exception | None,
     state: str,
     reason: str,
 ) -> None:
@@ -686,7 +685,7 @@ def test_heartbeats_continue_while_a_handler_ends(
 ) -> None:
     limits.setattr(_attempt, "ABANDON_AFTER", math.inf)
     id = client.enqueue(name, "", max_attempts=1).id
-    outlived: List[tenure.Job] = []
+    outlived: list[tenure.Job] = []
 
     def end(job: tenure.Job) -> None:
         outlive(job._lease)
@@ -702,9 +701,9 @@ def test_heartbeats_continue_while_a_handler_ends(
 def test_a_handler_that_ignores_its_timeout_is_abandoned(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool
 ) -> None:
-    hung: List[tenure.Job] = []
-    errors: List[Exception] = []
-    threads: List[threading.Thread] = []
+    hung: list[tenure.Job] = []
+    errors: list[Exception] = []
+    threads: list[threading.Thread] = []
     may_end = threading.Event()
 
     def in_thread(job: tenure.Job) -> None:
@@ -724,7 +723,7 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
 
     first = client.enqueue(name, "hangs", max_attempts=1).id
     second = client.enqueue(name, "").id
-    options: Dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
+    options: dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
     with working(name, in_task if is_async else in_thread, is_async, visibility=LONG, **options):
         until(lambda: hung, "the handler")
         skip(60 + _attempt.ABANDON_AFTER)
@@ -810,9 +809,9 @@ def test_a_worker_with_too_many_abandoned_threads_stops(
     [({}, True), ({"job_timeout": None}, False), ({"job_timeout": math.inf}, False)],
 )
 def test_the_time_limit_is_30_minutes_unless_it_is_turned_off(
-    client: tenure.Client, name: str, options: Dict[str, Any], cancelled: bool
+    client: tenure.Client, name: str, options: dict[str, Any], cancelled: bool
 ) -> None:
-    seen: List[bool] = []
+    seen: list[bool] = []
 
     def work(job: tenure.Job) -> None:
         skip(1800)
@@ -832,7 +831,7 @@ def test_an_invalid_time_limit_is_refused(client: tenure.Client, value: Any) -> 
 def test_the_effect_key_is_the_same_for_all_attempts_of_one_job(
     client: tenure.Client, name: str
 ) -> None:
-    keys: Dict[str, List[str]] = {client.enqueue(name, "", max_attempts=2).id: [] for _ in range(2)}
+    keys: dict[str, list[str]] = {client.enqueue(name, "", max_attempts=2).id: [] for _ in range(2)}
 
     def work(job: tenure.Job) -> None:
         keys[job.id].append(job.effect_key)
@@ -847,7 +846,7 @@ def test_the_effect_key_is_the_same_for_all_attempts_of_one_job(
 
 def test_a_body_is_text_bytes_or_json(client: tenure.Client, name: str) -> None:
     values = [{"to": ["zoë", "\udcff"]}, [], 1.5, 0, False, None]
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
     for body in ["text", b"\xff", *values]:
         client.enqueue(name, body)
     client.transaction(tenure.Transaction().enqueue(name, {"a": 1}))

@@ -1,12 +1,11 @@
 """The one receive loop of a worker: what its calls contain, and when handlers start."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading
 import time
-from typing import Any, Callable, Dict, List, Optional, Set
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -23,7 +22,7 @@ from test_queue import Running, await_state, both_workers, read_job, receive_in,
 DROPPED = NoResponse("the test has dropped it", sent=False)
 
 
-def enqueue_all(client: tenure.Client, queue: str, payloads: List[str]) -> List[str]:
+def enqueue_all(client: tenure.Client, queue: str, payloads: list[str]) -> list[str]:
     """Adds up to 100 jobs in one commit, and returns their ids."""
     jobs = [{"payload": payload} for payload in payloads]
     added = client.change("queues:enqueue", {"queue": queue, "jobs": jobs})
@@ -34,7 +33,7 @@ def count(client: tenure.Client, queue: str, state: str) -> int:
     return int(client.read("queues:get", {"name": queue})["queue"][state])
 
 
-def receipts_in(request: ApiRequest) -> List[str]:
+def receipts_in(request: ApiRequest) -> list[str]:
     return [receipt["id"] for receipt in json.loads(request.body).get("receipts", [])]
 
 
@@ -107,7 +106,7 @@ def test_an_idle_worker_asks_for_all_slots_in_one_call(
 def test_a_worker_fills_its_slots_and_prefetches_nothing(
     client: tenure.Client, name: str, is_async: bool
 ) -> None:
-    started: Set[str] = set()
+    started: set[str] = set()
     may_end = threading.Event()
 
     def is_over(job: tenure.Job) -> bool:
@@ -139,7 +138,7 @@ def test_an_ack_waits_neither_for_a_long_poll_nor_for_other_jobs(
     client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch, is_async: bool
 ) -> None:
     limits.setattr(worker, "RECEIVE_WAIT", 20)  # The server's limit.
-    may_end: Set[str] = set()
+    may_end: set[str] = set()
     handler = waiting_for(lambda job: job.id in may_end, is_async)
     first, second = enqueue_all(client, name, ["", ""])
 
@@ -157,9 +156,9 @@ def test_an_ack_waits_neither_for_a_long_poll_nor_for_other_jobs(
 def test_an_ack_is_sent_while_the_loop_pauses(
     client: tenure.Client, name: str, network: Network, is_async: bool
 ) -> None:
-    failed: List[ApiRequest] = []
+    failed: list[ApiRequest] = []
 
-    def intercept(request: ApiRequest) -> Optional[NoResponse]:
+    def intercept(request: ApiRequest) -> NoResponse | None:
         if receive_in(request).get("sequence", 0) < 2:
             return None
         failed.append(request)
@@ -175,7 +174,7 @@ def test_an_ack_is_sent_while_the_loop_pauses(
 def test_a_refused_ack_does_not_affect_the_others_of_its_call(
     client: tenure.Client, name: str, network: Network, is_async: bool
 ) -> None:
-    refused: List[str] = []
+    refused: list[str] = []
 
     def intercept(request: ApiRequest) -> None:
         ids = receipts_in(request)
@@ -187,8 +186,8 @@ def test_a_refused_ack_does_not_affect_the_others_of_its_call(
         tokens[job.id] = job.token
         runs.append(job.id)
 
-    tokens: Dict[str, int] = {}
-    runs: List[str] = []
+    tokens: dict[str, int] = {}
+    runs: list[str] = []
     network.intercept = intercept
     ids = enqueue_all(client, name, [""] * 100)
     with working(name, work, is_async, concurrency=20, visibility=LONG):
@@ -218,7 +217,7 @@ def test_queues_take_turns_within_a_call(client: tenure.Client, name: str, is_as
 def test_a_worker_has_no_more_threads_than_slots_and_ends_them(
     client: tenure.Client, name: str, concurrency: int
 ) -> None:
-    threads: Set[threading.Thread] = set()
+    threads: set[threading.Thread] = set()
 
     def work(job: tenure.Job) -> None:
         threads.add(threading.current_thread())
@@ -233,15 +232,15 @@ def test_a_worker_has_no_more_threads_than_slots_and_ends_them(
 
 
 def stage(work: Callable[[], object], *successors: Stage, runs_job: bool = False) -> Stage:
-    def flow() -> Flow[List[Stage]]:
+    def flow() -> Flow[list[Stage]]:
         yield Do(work)
         return list(successors)
 
     return Stage(flow(), runs_job)
 
 
-def run_in_threads(client: tenure.Client, size: int, stages: List[Stage]) -> None:
-    failures: List[BaseException] = []
+def run_in_threads(client: tenure.Client, size: int, stages: list[Stage]) -> None:
+    failures: list[BaseException] = []
     pool = ThreadPool(client._core, size, failures.append)
     pool.start(stages)
     pool.drained.wait()
@@ -260,7 +259,7 @@ def test_an_ack_overtakes_the_jobs_that_wait_behind_a_slow_handler(client: tenur
 
 
 def test_a_thread_runs_its_quick_jobs_before_it_sends_their_acks(client: tenure.Client) -> None:
-    order: List[str] = []
+    order: list[str] = []
     ack = stage(lambda: order.append("ack"))
     first = stage(lambda: order.append("first"), ack, runs_job=True)
     second = stage(lambda: order.append("second"), runs_job=True)
@@ -274,7 +273,7 @@ class StaleDelivery:
     """Ages the lease of a worker's first job, and drops its heartbeats until `reconnect`."""
 
     def __init__(self, network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.jobs: List[tenure.Job] = []
+        self.jobs: list[tenure.Job] = []
         self._network = network
         network.intercept = lambda it: DROPPED if it.url.endswith("heartbeat") else None
 
@@ -316,11 +315,11 @@ def test_a_handler_with_a_stale_lease_starts_after_a_heartbeat(
 def test_a_handler_never_starts_on_a_refused_lease(
     client: tenure.Client, name: str, stale: StaleDelivery, is_async: bool
 ) -> None:
-    started: List[str] = []
-    errors: List[Exception] = []
+    started: list[str] = []
+    errors: list[Exception] = []
     _, second = enqueue_all(client, name, ["lost", "next"])
 
-    options: Dict[str, Any] = {"visibility": LONG, "on_error": lambda e, job: errors.append(e)}
+    options: dict[str, Any] = {"visibility": LONG, "on_error": lambda e, job: errors.append(e)}
     with working(name, lambda job: started.append(job.text), is_async, **options):
         job = stale.await_heartbeats()
         client.change("queues:nack", {"id": job.id, "token": job.token, "dead": True})
@@ -349,7 +348,7 @@ def test_blocking_handlers_in_a_row_do_not_hold_back_an_ack(
     client: tenure.Client, name: str
 ) -> None:
     ids = enqueue_all(client, name, [""] * 12)
-    started: List[str] = []
+    started: list[str] = []
 
     def work(job: tenure.Job) -> None:
         started.append(job.id)
@@ -372,7 +371,7 @@ def test_finished_jobs_are_acknowledged_once_while_a_handler_blocks_the_event_lo
 ) -> None:
     limits.setattr(async_worker, "START_DELAY_MAX", LONG)  # Start all handlers back to back.
     *quick, blocking = enqueue_all(client, name, ["quick"] * 5 + ["blocking"])
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
     on_error = Mock()
 
     async def work(job: tenure.Job) -> str:
@@ -410,7 +409,7 @@ def test_a_job_that_has_failed_is_not_acknowledged_while_the_event_loop_is_block
 def test_the_time_limit_does_not_count_while_a_job_waits_for_blocking_handlers(
     client: tenure.Client, name: str
 ) -> None:
-    cancelled: List[bool] = []
+    cancelled: list[bool] = []
 
     async def work(job: tenure.Job) -> None:
         cancelled.append(job.cancelled)
@@ -426,7 +425,7 @@ def test_the_time_limit_does_not_count_while_a_job_waits_for_blocking_handlers(
 def test_a_job_is_kept_while_the_handlers_before_it_take_several_time_limits(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
 
     def deliver(*arguments: Any) -> tenure.Job:
         jobs.append(tenure.Job(*arguments))
@@ -449,7 +448,7 @@ def test_a_job_that_arrives_while_the_event_loop_is_blocked_loses_no_attempt(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
     limits.setattr(worker, "PATIENCE", 0.5)
-    started: List[str] = []
+    started: list[str] = []
 
     async def work(job: tenure.Job) -> None:
         started.append(job.text)

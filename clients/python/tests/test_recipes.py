@@ -1,7 +1,5 @@
 """The recipes, killed or frozen in the middle."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,12 +1,11 @@
 """Registrations, their health, and the followers of a service."""
 
-from __future__ import annotations
-
 import asyncio
+import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
-from typing import Any, Dict, List, Optional, Tuple
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -19,7 +18,7 @@ from tenure._transport.flows import ApiRequest, NoResponse, Pause, Reply
 INSTANCE = tenure.ServiceInstance("a:80", "a", 80, ["eu"], {}, 1, "passing")
 
 
-def healths(client: tenure.Client, service: str) -> List[Tuple[str, str]]:
+def healths(client: tenure.Client, service: str) -> list[tuple[str, str]]:
     found = client.read("services:get", {"service": service, "all": True})
     return [(one["health"], one["reason"]) for one in found["instances"]]
 
@@ -159,7 +158,7 @@ def test_a_standby_asks_again_before_it_repeats_a_registration(
     until(lambda: len(network.calls("services:register")) >= 3)
 
     calls = network.calls("services:register", "services:heartbeat")
-    assert ("services:register",) * 2 not in zip(calls, calls[1:])
+    assert ("services:register",) * 2 not in itertools.pairwise(calls)
     assert logged(caplog, name) == ["WARNING"]
 
 
@@ -242,9 +241,9 @@ def test_a_drain_and_its_end_are_logged_once(
 def test_a_lasting_outage_and_its_end_are_logged_once(
     client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
-    failures: List[ApiRequest] = []
+    failures: list[ApiRequest] = []
 
-    def fail(request: ApiRequest) -> Optional[Reply]:
+    def fail(request: ApiRequest) -> Reply | None:
         if not is_heartbeat(request, name):
             return None
         failures.append(request)
@@ -271,7 +270,7 @@ class Replay:
         self.time = 100.0
         limits.setattr(_registry, "now", lambda: self.time)
         self.subscription = _registry.ServiceSubscription(Mock(), "web", [])
-        self.request: Dict[str, Any] = {}
+        self.request: dict[str, Any] = {}
 
     def sync(self, after: float, ids: str) -> str:
         return self._play(self.subscription.read_whole, after, ids, partial=False)
@@ -283,7 +282,7 @@ class Replay:
     def _play(self, step: Any, after: float, ids: str, **fields: object) -> str:
         """Each letter is the id of an instance. Returns the ids in the follower's value."""
 
-        def read(path: str, body: Dict[str, Any]) -> Any:
+        def read(path: str, body: dict[str, Any]) -> Any:
             self.request = body
             self.time += after
             instances = [asdict(replace(INSTANCE, instance=id)) for id in ids]

@@ -1,7 +1,5 @@
 """When the background thread begins to renew a lease."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from unittest.mock import Mock

@@ -1,10 +1,8 @@
 """The warning about a step's failure that would not count after an unknown outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
-from typing import Any, List
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -14,7 +12,7 @@ from test_step_outcomes import CardError
 from test_steps import outcome
 
 
-def warnings(caplog: pytest.LogCaptureFixture) -> List[str]:
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [message for message in caplog.messages if "would not count" in message]
 
 
@@ -56,7 +54,7 @@ def charge(job: tenure.Job, name: str, work: Any, **options: Any) -> str:
 def test_the_worker_warns_once_with_the_reason(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, work: Any, reason: str
 ) -> None:
-    def handle(job: tenure.Job) -> List[str]:
+    def handle(job: tenure.Job) -> list[str]:
         return [charge(job, f"charge-{number}", work, on_unknown="retry") for number in (1, 2)]
 
     with pytest.warns(RuntimeWarning, match="would not count"):
@@ -79,7 +77,7 @@ def test_each_remedy_stores_the_decline_without_a_warning(
     client: tenure.Client,
     name: str,
     caplog: pytest.LogCaptureFixture,
-    statuses: List[int],
+    statuses: list[int],
     work: Any,
     options: Any,
 ) -> None:

@@ -1,10 +1,8 @@
 """After a restore, `settle` decides whether work may run. See also `test_disaster.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
-from typing import Any, List
+from typing import Any
 
 import pytest
 import tenure
@@ -32,7 +30,7 @@ def test_work_without_settle_runs_at_once(client: tenure.Client, name: str) -> N
 
 
 def test_not_done_runs_the_work_and_decides_the_key(client: tenure.Client, name: str) -> None:
-    asked: List[tenure.UnknownAttempt] = []
+    asked: list[tenure.UnknownAttempt] = []
 
     def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
         asked.append(attempt)
@@ -91,8 +89,8 @@ def test_work_does_not_run_if_its_lease_lapsed_during_settle(
 def test_an_undecided_step_uses_no_attempt(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    decisions: List[tenure.Decision] = [tenure.Undecided(), tenure.NotDone()]
-    attempts: List[int] = []
+    decisions: list[tenure.Decision] = [tenure.Undecided(), tenure.NotDone()]
+    attempts: list[int] = []
 
     def handle(job: tenure.Job) -> None:
         attempts.append(job.attempt)

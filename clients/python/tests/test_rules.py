@@ -1,14 +1,12 @@
 """The same key means the same work, and a lease lasts as long as its work."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, List
+from typing import Any
 
 import pytest
 import tenure
@@ -31,7 +29,7 @@ def available(client: tenure.Client, pool: str) -> int:
 
 
 def test_a_key_outlasts_its_job(client: tenure.Client, name: str) -> None:
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
     id = client.enqueue(name, "30", key=7, key_retention=math.inf).id
     with working(name, jobs.append, False, visibility=LONG):
         await_state(client, id, "done")
@@ -94,7 +92,7 @@ def test_a_hold_is_renewed_after_an_outage(
 def test_a_forgotten_hold_is_not_renewed(client: tenure.Client, name: str) -> None:
     client.pool(name).create(2)
     dropped = client.reserve(name, ttl=LONG)._lease
-    kept: List[tenure.Reservation] = []
+    kept: list[tenure.Reservation] = []
     with working(name, lambda job: kept.append(client.reserve(name, ttl=LONG)), False):
         await_state(client, client.enqueue(name, "").id, "done")
     assert not dropped.needs_renewal() and not kept[0]._lease.needs_renewal()
@@ -105,7 +103,7 @@ def test_a_forgotten_hold_is_not_renewed(client: tenure.Client, name: str) -> No
 def test_a_lease_is_renewed_until_its_result_has_arrived(
     client: tenure.Client, name: str, network: Network, report: str
 ) -> None:
-    held: List[Any] = []
+    held: list[Any] = []
 
     def buy() -> None:
         with client.reserve(name, ttl=LONG) as seat:
@@ -148,7 +146,7 @@ def test_an_interrupted_confirmation_still_arrives(
 def test_a_handler_that_never_saw_its_timeout_completes_its_job(
     client: tenure.Client, name: str, is_async: bool
 ) -> None:
-    jobs: List[tenure.Job] = []
+    jobs: list[tenure.Job] = []
 
     def work(job: tenure.Job) -> None:
         skip(SOON)
@@ -187,7 +185,7 @@ def test_a_handler_that_saw_the_loss_of_its_lease_does_not_complete_its_job(
 def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
     client: tenure.Client, name: str, checks: bool
 ) -> None:
-    held: List[Any] = []
+    held: list[Any] = []
     may_end, shared = threading.Event(), client.session(LONG)
 
     def handle(job: tenure.Job) -> None:
@@ -232,7 +230,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
 def test_the_thread_of_a_cancelled_task_is_abandoned(
     client: tenure.Client, name: str, network: Network
 ) -> None:
-    held: List[Any] = []
+    held: list[Any] = []
 
     def buy() -> None:
         with client.lock(name, ttl=LONG) as lock, client.reserve(name, ttl=LONG) as seat:

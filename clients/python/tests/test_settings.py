@@ -1,7 +1,5 @@
 """Settings: refused versions, the start, and the file that keeps their last known value."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -9,7 +7,7 @@ import sys
 import threading
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Dict, List, Tuple
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -21,7 +19,7 @@ from patience import LONG, SOON, outlive, until
 def test_a_new_file_is_private_and_an_existing_one_keeps_its_permissions(
     client: tenure.Client, name: str, tmp_path: Path
 ) -> None:
-    def store(content: str) -> Tuple[int, int, int]:
+    def store(content: str) -> tuple[int, int, int]:
         publish(client, name, content)
         client.settings(name, "", file=file).close()
         assert file.read_text().endswith(content)
@@ -42,7 +40,7 @@ def test_a_new_file_is_private_and_an_existing_one_keeps_its_permissions(
 def test_a_slow_callback_delays_no_renewal_and_skips_to_the_newest_value(
     client: tenure.Client, name: str, callback: str
 ) -> None:
-    seen: List[str] = []
+    seen: list[str] = []
     may_return = threading.Event()
 
     def block(text: str) -> str:
@@ -51,7 +49,7 @@ def test_a_slow_callback_delays_no_renewal_and_skips_to_the_newest_value(
             may_return.wait(2 * SOON)
         return text
 
-    options: Dict[str, Any] = {callback: block}
+    options: dict[str, Any] = {callback: block}
     settings = client.settings(name, "", **options)
     publish(client, name, "first")
     until(lambda: seen, "the callback")
@@ -77,7 +75,7 @@ def test_a_value_is_stored_before_the_program_sees_it(
     """The file must be written before a new value is used. Otherwise a program that is killed in
     between restarts with older settings."""
     file = tmp_path / "last"
-    stored: List[str] = []
+    stored: list[str] = []
 
     def note(value: int) -> None:
         stored.append(file.read_text().splitlines()[-1])
@@ -188,7 +186,7 @@ def test_a_running_program_keeps_its_value_and_its_file_after_a_refused_version(
     client: tenure.Client, name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, parse: Any
 ) -> None:
     file = store_last_known(client, name, tmp_path)
-    values: List[int] = []
+    values: list[int] = []
     settings = client.settings(name, 1, parse=parse, file=file, on_change=values.append)
 
     publish(client, name, "a lot")

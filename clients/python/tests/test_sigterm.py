@@ -1,7 +1,5 @@
 """SIGTERM in a program that runs a worker, and has set no handler."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from typing import Any

@@ -1,7 +1,5 @@
 """Declared failures, ended attempts and placeholders, in handlers as users write them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -12,7 +10,8 @@ import re
 import shlex
 import subprocess
 from collections import OrderedDict
-from typing import Any, Callable, List
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -163,7 +162,7 @@ def test_a_nested_failure_says_nothing_about_its_step(
 
 def test_misuse_makes_the_job_dead_before_the_step_begins(client: tenure.Client, name: str) -> None:
     declarations = [Exception, OSError, (CardError, TimeoutError), tenure.HeldError, "a", bool, id]
-    mistakes: List[Any] = [{"work": print, "fails_with": one} for one in declarations]
+    mistakes: list[Any] = [{"work": print, "fails_with": one} for one in declarations]
     mistakes += [{"work": "receipt"}, {"work": lambda: None}, {"work": print, "retries": 3}]
     mistakes += [{"work": lambda step, order: None}, {"work": lambda step, *, order: None}]
 
@@ -191,7 +190,7 @@ def test_an_ended_handler_can_only_read_and_release(
                 job.step("charge", raises(TimeoutError()))
             network.requests.clear()
 
-            changes: List[Callable[[], object]] = [
+            changes: list[Callable[[], object]] = [
                 hold.confirm,
                 client.session,
                 client.lock("other").acquire,
@@ -325,7 +324,7 @@ def test_tuples_and_ordered_dicts_are_stored(client: tenure.Client, name: str) -
 
 
 def test_only_values_that_keep_their_types_are_stored(client: tenure.Client, name: str) -> None:
-    cycle: List[object] = []
+    cycle: list[object] = []
     cycle.append(cycle)
     stored = ["", b"", None, False, {"a": [1.0]}]
     subclasses = [type("Charge", (base,), {})() for base in (dict, tuple)]
@@ -390,7 +389,7 @@ def broken(*args: object) -> None:
     raise KeyError
 
 
-ODD_ERRORS: List[Any] = [
+ODD_ERRORS: list[Any] = [
     FrozenError,
     StopIteration,
     type("Interruption", (BaseException,), {}),

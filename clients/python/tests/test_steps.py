@@ -1,13 +1,10 @@
 """Steps, results and snoozing. The conformance scenarios have the rules that all clients share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import pickle
-import sys
-from typing import Any, List
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -17,7 +14,6 @@ from patience import LONG, SOON, until
 from test_queue import await_state, read_job, working
 
 both_workers = pytest.mark.parametrize("is_async", [False, True])
-needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 
 
 def outcome(
@@ -103,7 +99,7 @@ def test_a_step_that_is_refused_as_cancelled_stops_its_handler(
         outcome(client, name, lambda job: job.step("mail", Mock()))
 
 
-@pytest.mark.parametrize("is_grouped", [False, pytest.param(True, marks=needs_task_group)])
+@pytest.mark.parametrize("is_grouped", [False, True])
 @pytest.mark.parametrize("error", [tenure.Snooze(), tenure.InFlightError({"facts": {"step": "a"}})])
 def test_a_job_waits_although_the_error_is_wrapped(
     client: tenure.Client, name: str, error: Exception, is_grouped: bool
@@ -207,7 +203,7 @@ def test_each_queue_has_its_own_handler(client: tenure.Client, name: str) -> Non
     handlers: Any = {f"{name}-a": lambda job: "a", f"{name}-b": lambda job: "b"}
     with working(handlers, None, False):
         assert [client.enqueue(queue, "").result(wait=SOON) for queue in handlers] == ["a", "b"]
-    wrong: List[Any] = [(name, None), ([], print), (handlers, print)]
+    wrong: list[Any] = [(name, None), ([], print), (handlers, print)]
     for arguments in wrong:
         with pytest.raises(tenure.InvalidError):
             client.worker(*arguments)

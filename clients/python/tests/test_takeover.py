@@ -1,11 +1,10 @@
 """No time is lost between two holders of a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Iterator, List
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -70,7 +69,7 @@ def lose(session: Any) -> None:
     assert session.lost
 
 
-def losses(caplog: pytest.LogCaptureFixture, name: str) -> List[str]:
+def losses(caplog: pytest.LogCaptureFixture, name: str) -> list[str]:
     return [text for text in caplog.messages if f"lost the lock `{name}`" in text]
 
 

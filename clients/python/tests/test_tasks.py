@@ -1,12 +1,10 @@
 """Lists, updates, watches, job options and schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
-from typing import Any, List, Optional
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 import tenure
@@ -19,7 +17,7 @@ from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse, Reply
 def test_all_pages_of_a_list_show_one_state(
     client: tenure.Client, name: str, network: Network, is_compacted: bool
 ) -> None:
-    def move(request: ApiRequest) -> Optional[Reply]:
+    def move(request: ApiRequest) -> Reply | None:
         if b'"resume"' not in request.body:
             return None
         network.intercept = lambda _: None
@@ -35,7 +33,7 @@ def test_all_pages_of_a_list_show_one_state(
 
 
 def test_an_update_starts_again_after_a_conflict(client: tenure.Client, name: str) -> None:
-    def change(text: Optional[str]) -> str:
+    def change(text: str | None) -> str:
         if text is None:
             client.put(name, "a")
         return f"{text}b"
@@ -47,7 +45,7 @@ def test_an_update_starts_again_after_a_conflict(client: tenure.Client, name: st
 def test_an_update_with_an_unknown_outcome_is_not_repeated(
     client: tenure.Client, name: str, network: Network
 ) -> None:
-    def change(text: Optional[str]) -> str:
+    def change(text: str | None) -> str:
         assert not network.calls("kv:put")
         network.intercept, client._core.timeout = lambda _: NoResponse("lost", sent=True), 0.1
         return ""
@@ -74,7 +72,7 @@ def test_a_watch_outlasts_a_restart_and_reports_a_restore(own_server: Server) ->
 
 
 def test_a_cancelled_wait_loses_no_event(server: Server, name: str) -> None:
-    async def test() -> List[str]:
+    async def test() -> list[str]:
         async with tenure.AsyncClient(server.address) as client:
             watch, texts = await client.watch(f"{name}/"), []
             with pytest.raises(asyncio.TimeoutError):
@@ -89,7 +87,7 @@ def test_a_cancelled_wait_loses_no_event(server: Server, name: str) -> None:
 
 
 def test_job_options_also_apply_in_a_transaction(client: tenure.Client, name: str) -> None:
-    tomorrow = datetime.now(timezone.utc) + timedelta(days=1)
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
     id = client.enqueue(
         name, "old", merge_key="m", on_duplicate="return", at=tomorrow, tenant="ann"
     ).id

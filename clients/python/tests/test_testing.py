@@ -1,7 +1,5 @@
 """The pytest plugin. `server` stands for production, which no test of a user may reach."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

@@ -1,11 +1,10 @@
 """Spans, with the real SDK of OpenTelemetry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
-from typing import Any, Dict, Iterator, List
+from collections.abc import Iterator
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -32,7 +31,7 @@ class Traces:
         self.provider.add_span_processor(SimpleSpanProcessor(self.exporter))
         self.tracer = self.provider.get_tracer("test")
 
-    def named(self, name: str) -> List[Any]:
+    def named(self, name: str) -> list[Any]:
         return [span for span in self.exporter.get_finished_spans() if span.name == name]
 
 
@@ -45,13 +44,13 @@ def traces(monkeypatch: pytest.MonkeyPatch) -> Iterator[Traces]:
     traces.provider.shutdown()
 
 
-def remote(state: Dict[str, str]) -> Any:
+def remote(state: dict[str, str]) -> Any:
     """Makes `TRACEPARENT` the current context during a block."""
     flags, entries = trace.TraceFlags(1), trace.TraceState(list(state.items()))
     return trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 2, True, flags, entries)))
 
 
-def messaging(operation: str, queue: str, id: str) -> Dict[str, Any]:
+def messaging(operation: str, queue: str, id: str) -> dict[str, Any]:
     return {
         "messaging.system": "tenure",
         "messaging.destination.name": queue,
@@ -89,7 +88,7 @@ def test_a_trace_follows_a_job_into_each_attempt(
     assert send.attributes == messaging("send", name, id)
     assert [failure(span) for span in attempts] == ["tenure.RetryableError", None]
     assert attempts[1].attributes == {**messaging("process", name, id), "tenure.job.attempt": 2}
-    for span, query in zip(attempts, traces.named("query")):
+    for span, query in zip(attempts, traces.named("query"), strict=True):
         assert (span.kind, span.context.trace_id) == (SpanKind.CONSUMER, 1)
         assert span.parent.span_id == span.links[0].context.span_id == send.context.span_id
         assert span.context.trace_state["shop"] == "7"
@@ -156,7 +155,7 @@ def test_jobs_in_a_transaction_carry_the_context_of_its_run(
     [(61, ["traceparent", "tracestate"]), (60, ["traceparent"]), (54, [])],
 )
 def test_a_context_that_does_not_fit_is_left_out(
-    client: tenure.Client, name: str, traces: Traces, capacity: int, fields: List[str]
+    client: tenure.Client, name: str, traces: Traces, capacity: int, fields: list[str]
 ) -> None:
     with remote({"shop": "7"}):
         headers = {"a": "é" + "x" * (8189 - capacity)}

@@ -1,23 +1,20 @@
 """Results keep their static type. `test.sh` runs mypy, which checks each `assert_type`."""
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any, Optional, Tuple
+from typing import TYPE_CHECKING, Any, assert_type
 
 import tenure
 from tenure._once.signatures import OnceOptions
 
 if TYPE_CHECKING:
-    from typing_extensions import assert_type
 
     async def count(attempt: tenure.Attempt) -> int:
         return 1
 
-    async def pair(attempt: tenure.Attempt) -> Tuple[int, str]:
+    async def pair(attempt: tenure.Attempt) -> tuple[int, str]:
         return 1, "a"
 
-    def blocking_pair(attempt: tenure.Attempt) -> Tuple[int, str]:
+    def blocking_pair(attempt: tenure.Attempt) -> tuple[int, str]:
         return 1, "a"
 
     def parse(attempt: tenure.Attempt) -> Any:
@@ -28,13 +25,13 @@ if TYPE_CHECKING:
 
     async def steps(job: tenure.Job, untyped: Any) -> None:
         assert_type(job.step("a", lambda step: step.effect_key), str)
-        assert_type(job.step("b", lambda step: len(job.text), on_unknown="skip"), Optional[int])
+        assert_type(job.step("b", lambda step: len(job.text), on_unknown="skip"), int | None)
         assert_type(await job.step("c", lambda step: count(step)), int)
-        assert_type(await job.step("d", count, on_unknown="skip"), Optional[int])
+        assert_type(await job.step("d", count, on_unknown="skip"), int | None)
         job.step("e", lambda step: untyped())
         await job.step("f", lambda step: untyped())
-        assert_type(job.step("g", blocking_pair), Tuple[int, str])
-        assert_type(await job.step("h", pair, on_unknown="skip"), Optional[Tuple[int, str]])
+        assert_type(job.step("g", blocking_pair), tuple[int, str])
+        assert_type(await job.step("h", pair, on_unknown="skip"), tuple[int, str] | None)
         assert_type(job.step("i", parse), Any)
 
     def blocking_once(client: tenure.Client, untyped: Any) -> None:
@@ -46,9 +43,9 @@ if TYPE_CHECKING:
         )
         assert_type(
             tenure.once("c", lambda it: it.number, scope="test", on_unknown="skip").result,
-            Optional[int],
+            int | None,
         )
-        assert_type(client.once("d", blocking_pair, scope="test").result, Tuple[int, str])
+        assert_type(client.once("d", blocking_pair, scope="test").result, tuple[int, str])
         assert_type(client.once("e", lambda _: untyped(), scope="test").result, Any)
         assert_type(client.once("f", parse, scope="test").result, Any)
 
@@ -65,24 +62,24 @@ if TYPE_CHECKING:
         )
         assert_type(
             await client.once("d", count, scope="test", on_unknown="skip"),
-            tenure.Once[Optional[int]],
+            tenure.Once[int | None],
         )
-        assert_type(await client.once("e", pair, scope="test"), tenure.Once[Tuple[int, str]])
+        assert_type(await client.once("e", pair, scope="test"), tenure.Once[tuple[int, str]])
         assert_type(await client.once("f", unstorable, scope="test"), tenure.Once[object])
 
     async def campaigns(client: tenure.AsyncClient) -> None:
         async def lead(term: tenure.AsyncTerm) -> bool:
             return await term.wait_lost()
 
-        assert_type(tenure.run_as_leader("a", lambda term: term.token), Optional[int])
-        assert_type(await client.run_as_leader("b", lead), Optional[bool])
+        assert_type(tenure.run_as_leader("a", lambda term: term.token), int | None)
+        assert_type(await client.run_as_leader("b", lead), bool | None)
 
     async def followers(client: tenure.AsyncClient) -> None:
         with tenure.settings("a", 1) as limit:
             assert_type(limit, tenure.Settings[int])
             assert_type(limit.wait_changed(), bool)
         async with await client.follow_leader("b") as leader:
-            assert_type(leader.value, Optional[tenure.Leader])
+            assert_type(leader.value, tenure.Leader | None)
             assert_type(await leader.wait_changed(), bool)
 
     async def decorators(attempt: tenure.Attempt) -> None:

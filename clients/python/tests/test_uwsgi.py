@@ -1,15 +1,13 @@
 """uWSGI, which forks its workers without Python's hooks."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os
 import re
 import signal
 import subprocess
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Iterator, List
 
 import pytest
 import tenure
@@ -48,7 +46,7 @@ def uwsgi(
             os.killpg(server.pid, signal.SIGKILL)
 
 
-def order_twice(server: subprocess.Popen[str]) -> List[int]:
+def order_twice(server: subprocess.Popen[str]) -> list[int]:
     assert server.stdout
     ports = (re.search(r"bound to TCP address 127\.0\.0\.1:(\d+)", line) for line in server.stdout)
     port = int(next(found for found in ports if found)[1])
@@ -71,7 +69,7 @@ def test_workers_do_not_share_the_ids_of_a_client_from_before_the_fork(
 
 @pytest.mark.parametrize("flags", [["--master"], []])
 def test_a_call_before_the_fork_is_refused(
-    client: tenure.Client, programs: Programs, name: str, flags: List[str]
+    client: tenure.Client, programs: Programs, name: str, flags: list[str]
 ) -> None:
     with uwsgi(programs, name, "orders.add()", *flags) as server:
         output, _ = server.communicate(timeout=SOON)
@@ -81,7 +79,7 @@ def test_a_call_before_the_fork_is_refused(
 
 
 @pytest.mark.parametrize("flags", [["--master"], []])
-def test_lazy_apps_may_call_on_import(programs: Programs, name: str, flags: List[str]) -> None:
+def test_lazy_apps_may_call_on_import(programs: Programs, name: str, flags: list[str]) -> None:
     with uwsgi(programs, name, "orders.add(0)", "--lazy-apps", *flags) as server:
         assert order_twice(server) == [1, 2]
 

@@ -1,15 +1,14 @@
 """Handles, waits and sleeps. The conformance scenarios have the rules that all clients share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
 import math
 import sqlite3
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, Dict, List
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -122,7 +121,7 @@ def add_to_outbox(queue: str) -> None:
         tenure.add_to_outbox(db, queue, "")
 
 
-CHANGES: Dict[str, Callable[[tenure.Client, str], object]] = {
+CHANGES: dict[str, Callable[[tenure.Client, str], object]] = {
     "enqueue": lambda client, name: client.enqueue(name, ""),
     "merge key": lambda client, name: client.enqueue(name, "", merge_key=1),
     "outbox": lambda client, name: add_to_outbox(name),
@@ -219,8 +218,8 @@ def test_only_another_branch_is_reported_after_a_suspension(
             jobs.append(job)
             job.step("cleanup", print)
 
-    jobs: List[tenure.Job] = []
-    errors: List[str] = []
+    jobs: list[tenure.Job] = []
+    errors: list[str] = []
     with working(name, handle, False, on_error=lambda error, job: errors.append(str(error))):
         await_state(client, client.enqueue(name, "").id, "waiting")
         with pytest.raises(tenure.AttemptEnded):
@@ -317,7 +316,7 @@ def job_with_unread_value(client: tenure.Client, queue: str) -> tenure.EnqueuedJ
     return job
 
 
-def assert_reported(job: tenure.EnqueuedJob, on_error: Mock, messages: List[str]) -> None:
+def assert_reported(job: tenure.EnqueuedJob, on_error: Mock, messages: list[str]) -> None:
     [call] = [call for call in on_error.call_args_list if "without reading" in str(call.args[0])]
     error, dead = call.args
     assert (type(error), dead.id) == (tenure.InvalidError, job.id)

@@ -1,15 +1,14 @@
 """`@idempotent` behaves in the same way in Flask, Django and FastAPI."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import json
 import threading
 import uuid
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, AsyncIterator, Callable, Dict, Iterator, List, NamedTuple, Optional, Union
+from typing import Any, NamedTuple
 
 import anyio.to_thread
 import django.http
@@ -44,12 +43,12 @@ class Shop:
     """The work of the handlers, and a record of it."""
 
     def __init__(self) -> None:
-        self.paid: List[str] = []
-        self.effect_keys: List[str] = []
+        self.paid: list[str] = []
+        self.effect_keys: list[str] = []
         self.inside, self.go_on = threading.Event(), threading.Event()
         self.go_on.set()
 
-    def pay(self, kind: str) -> Dict[str, Any]:
+    def pay(self, kind: str) -> dict[str, Any]:
         self.paid.append(kind)
         self.effect_keys.append(tenure.effect_key())
         self.inside.set()
@@ -64,7 +63,7 @@ class Shop:
 class Response(NamedTuple):
     status: int
     body: bytes
-    headers: Dict[str, str]
+    headers: dict[str, str]
 
 
 # Sends `POST /pay/<kind>`.
@@ -78,7 +77,7 @@ def settle(attempt: tenure.UnknownAttempt, request: Any) -> tenure.Decision:
     return tenure.NotDone() if "Ledger" in request.headers else tenure.Undecided()
 
 
-def options() -> Dict[str, Any]:
+def options() -> dict[str, Any]:
     return {
         "key": lambda request: request.headers["Idempotency-Key"],
         "caller": lambda request: request.headers["X-User"],
@@ -87,7 +86,7 @@ def options() -> Dict[str, Any]:
     }
 
 
-def chunks(kind: str, paid: Dict[str, Any]) -> Iterator[bytes]:
+def chunks(kind: str, paid: dict[str, Any]) -> Iterator[bytes]:
     yield json.dumps(paid).encode()
     if kind == "broken":
         raise ProviderError("in the stream")
@@ -120,7 +119,7 @@ def in_flask(client: tenure.Client, shop: Shop) -> Send:
             return paid, 500, {"Idempotency-Outcome": kind}
         return paid, 201
 
-    def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
+    def send(kind: str, headers: dict[str, str], body: bytes, content_type: str) -> Response:
         browser = app.test_client()
         received = browser.post(
             f"/pay/{kind}", headers=headers, data=body, content_type=content_type
@@ -172,7 +171,7 @@ def in_django(client: tenure.Client, shop: Shop, style: str, entry: str) -> Send
 
         api = ninja.NinjaAPI(urls_namespace=uuid.uuid4().hex)
 
-        @api.post("/{kind}", response={201: Dict[str, int]})
+        @api.post("/{kind}", response={201: dict[str, int]})
         @idempotent
         def pay_in_ninja(request: django.http.HttpRequest, kind: str) -> Any:
             return ninja.Status(201, shop.pay(kind)) if kind == "card" else pay(request, kind)
@@ -184,7 +183,7 @@ def in_django(client: tenure.Client, shop: Shop, style: str, entry: str) -> Send
 def sent_by_django(handler: Any, entry: str = "test", route: str = "pay/<kind>") -> Send:
     post = django_site.serve(route, handler, [f"{__name__}.reading"], entry, raises=True)
 
-    def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
+    def send(kind: str, headers: dict[str, str], body: bytes, content_type: str) -> Response:
         received = post(f"/pay/{kind}", body, {**headers, "Content-Type": content_type})
         return Response(received.status, received.body, dict(received.headers))
 
@@ -217,9 +216,7 @@ def in_rest(client: tenure.Client, shop: Shop) -> Send:
     return sent_by_django(Pay.as_view())
 
 
-def in_fastapi(
-    client: Union[tenure.Client, tenure.AsyncClient], shop: Shop, is_async: bool
-) -> Send:
+def in_fastapi(client: tenure.Client | tenure.AsyncClient, shop: Shop, is_async: bool) -> Send:
     async def read(request: fastapi.Request) -> None:
         if "X-Read" in request.headers:
             assert (await request.form())["eur"]
@@ -256,7 +253,7 @@ def in_fastapi(
         def pay_in_thread(kind: str) -> Any:
             return respond_to(kind)
 
-    def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
+    def send(kind: str, headers: dict[str, str], body: bytes, content_type: str) -> Response:
         browser = fastapi.testclient.TestClient(app)
         headers = {**headers, "content-type": content_type}
         received = browser.post(f"/pay/{kind}", headers=headers, content=body)
@@ -291,8 +288,8 @@ def pay(request: Any, server: Server, client: tenure.Client, shop: Shop, name: s
 
     def pay(
         kind: str = "card",
-        key: Optional[str] = "k-1",
-        user: Optional[str] = "ann",
+        key: str | None = "k-1",
+        user: str | None = "ann",
         body: bytes = b'{"eur": 30}',
         content_type: str = "application/json",
         **headers: str,
@@ -530,9 +527,9 @@ def test_a_handler_can_set_the_outcome_of_its_response(pay: Send, shop: Shop) ->
 
 @pytest.mark.parametrize("headers", [{}, {"X-Read": "1"}], ids=["", "read before"])
 def test_forms_are_equal_whatever_their_boundary_and_token(
-    pay: Send, shop: Shop, headers: Dict[str, str]
+    pay: Send, shop: Shop, headers: dict[str, str]
 ) -> None:
-    def form(boundary: str, eur: int) -> Dict[str, Any]:
+    def form(boundary: str, eur: int) -> dict[str, Any]:
         fields = {"eur": eur, "csrfmiddlewaretoken": boundary}
         parts = [
             f'--{boundary}\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
@@ -631,7 +628,7 @@ def test_waiting_retries_leave_threads_for_other_requests(
             return await asyncio.wrap_future(pool.submit(app.test_client().post, "/pay"))
         return await httpx.AsyncClient(transport=httpx.ASGITransport(app)).post("http://shop/pay")
 
-    async def flood() -> List[int]:
+    async def flood() -> list[int]:
         anyio.to_thread.current_default_thread_limiter().total_tokens = 8
         requests = [asyncio.ensure_future(post()) for _ in range(12)]
         await asyncio.to_thread(until, lambda: sum(one.done() for one in requests) >= 11 - waiters)
@@ -826,10 +823,10 @@ def test_fastapi_takes_the_caller_from_a_dependency(client: tenure.Client, name:
 def test_a_route_of_fastapi_may_yield(
     client: tenure.Client, shop: Shop, name: str, is_async: bool
 ) -> None:
-    def events() -> Iterator[Dict[str, int]]:
+    def events() -> Iterator[dict[str, int]]:
         yield shop.pay("card")
 
-    async def async_events() -> AsyncIterator[Dict[str, int]]:
+    async def async_events() -> AsyncIterator[dict[str, int]]:
         yield shop.pay("card")
 
     app, idempotent = (

@@ -4,12 +4,11 @@ An order refers to a customer, and the database checks that only at the commit. 
 if the customer does not exist, long after the handler has returned 201.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from typing import Any, AsyncIterator, Callable, Iterator, List
+from typing import Any
 
 import django_site
 import fastapi
@@ -261,7 +260,7 @@ def test_a_background_task_neither_delays_a_retry_nor_changes_the_outcome(
     idempotent: Any, has_middleware: bool
 ) -> None:
     app = fastapi.FastAPI()
-    retries: List[Response] = []
+    retries: list[Response] = []
     has_response = threading.Event()
 
     async def observed(scope: Any, receive: Any, send: Any) -> None:

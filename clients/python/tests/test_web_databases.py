@@ -1,11 +1,10 @@
 """Locks, `once` and workers in a program that uses Django's database."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import unittest
-from typing import Any, Callable, Iterator, List, Optional
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import django.test
 import django_site  # noqa: F401
@@ -113,12 +112,12 @@ def test_a_job_does_not_inherit_a_broken_connection(
     client: tenure.Client,
     name: str,
     is_async: bool,
-    max_age: Optional[int],
+    max_age: int | None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
-    drivers: List[object] = []
-    workers: List[Any] = []
+    drivers: list[object] = []
+    workers: list[Any] = []
 
     def handle(job: tenure.Job) -> None:
         if job.text == "last":
@@ -149,7 +148,7 @@ def test_a_stopped_worker_has_closed_its_connections(
 ) -> None:
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
     all_running = threading.Barrier(3, lambda: worker.stop(), SOON)
-    databases: List[Any] = []
+    databases: list[Any] = []
 
     def handle(job: tenure.Job) -> None:
         connection.cursor().execute("select 1")

@@ -1,11 +1,9 @@
 """Replays and errors pass the middleware of an application: CORS, compression, cookies and ids."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import uuid
-from typing import Any, Dict
+from typing import Any
 
 import django_site
 import fastapi
@@ -22,7 +20,7 @@ from tenure._web.responses import Response
 ORIGINS = ["https://a.example", "https://b.example"]
 
 
-def receipt() -> Dict[str, str]:
+def receipt() -> dict[str, str]:
     return {"receipt": uuid.uuid4().hex * 50}  # Long enough to be compressed.
 
 

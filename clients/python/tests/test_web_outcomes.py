@@ -1,10 +1,9 @@
 """A redirect or a 409 frees the key only if it shows that nothing was done."""
 
-from __future__ import annotations
-
 import gzip
 import uuid
-from typing import Any, Callable, Dict, List
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 from urllib.parse import urlsplit
 
@@ -91,7 +90,7 @@ FRAMEWORKS = ["flask", "fastapi", "django"]
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_redirects_mean_the_same_as_in_all_clients(client: tenure.Client, framework: str) -> None:
-    def outcome_after(example: Dict[str, Any]) -> str:
+    def outcome_after(example: dict[str, Any]) -> str:
         handler = Mock(return_value=(example["status"], {"Location": example["location"]}))
         post = serve(framework, client, handler)
         url = urlsplit(example["url"])
@@ -195,7 +194,7 @@ def test_a_409_that_the_handler_raises_on_purpose_is_stored(
     [({}, [500, 409, 201]), ({"Idempotency-Outcome": "final"}, [500, 409, 409])],
 )
 def test_a_409_after_an_unknown_outcome_is_stored_only_if_it_is_final(
-    client: tenure.Client, headers: Dict[str, str], statuses: List[int]
+    client: tenure.Client, headers: dict[str, str], statuses: list[int]
 ) -> None:
     handler = Mock(side_effect=[(500, {}), (409, headers), (201, {})])
     post = serve("flask", client, handler, on_unknown="retry")

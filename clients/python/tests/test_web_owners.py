@@ -1,10 +1,8 @@
 """A request's key belongs to a named service, and its response goes only to its owner."""
 
-from __future__ import annotations
-
 import base64
 import json
-from typing import Any, Dict, List
+from typing import Any
 from unittest.mock import Mock
 
 import django_site
@@ -30,11 +28,11 @@ def assert_is_withheld(response: Response) -> None:
     assert (response.header("idempotency-retry"), response.header("retry-after")) == ("ask", "")
 
 
-def warnings(caplog: pytest.LogCaptureFixture) -> List[str]:
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.name == "tenure"]
 
 
-def begin_and_release(client: tenure.Client, record: Dict[str, str]) -> str:
+def begin_and_release(client: tenure.Client, record: dict[str, str]) -> str:
     """Leaves a record as an earlier process would, and returns its effect key."""
     granted = client.change("idempotency:begin", {**record, "on_unknown": "RETRY"})["granted"]
     client.change("idempotency:fail", {**record, "attempt": granted["attempt"], "unknown": True})

@@ -1,10 +1,9 @@
 """`@idempotent` is refused where it would protect nothing."""
 
-from __future__ import annotations
-
 import functools
 import uuid
-from typing import Any, Callable, Dict
+from collections.abc import Callable
+from typing import Any
 
 import django_site  # noqa: F401
 import fastapi
@@ -24,7 +23,7 @@ def starlette_route(path: str) -> Callable[[Any], Any]:
     return add
 
 
-ROUTES: Dict[str, Callable[[], Any]] = {
+ROUTES: dict[str, Callable[[], Any]] = {
     "flask": lambda: flask.Flask("shop").post,
     "flask route": lambda: functools.partial(flask.Flask("shop").route, methods=["GET", "post"]),
     "blueprint": lambda: flask.Blueprint("shop", "shop").post,

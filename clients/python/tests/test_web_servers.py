@@ -1,11 +1,9 @@
 """Streams, clients that disconnect, and SIGTERM, with gunicorn and uvicorn."""
 
-from __future__ import annotations
-
 import http.client
 import re
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Iterator
 
 import pytest
 import tenure

@@ -8,10 +8,9 @@ import subprocess
 import sys
 import sysconfig
 from pathlib import Path
-from typing import Optional
 
 
-def find_binary() -> Optional[str]:
+def find_binary() -> str | None:
     """Returns the program of the package `tenure-server`, or else the one on the `PATH`."""
     file = "tenure.exe" if os.name == "nt" else "tenure"
     # `pip install --target lib` puts the command into `lib/bin`.

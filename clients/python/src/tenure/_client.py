@@ -6,20 +6,11 @@ import functools
 import math
 import os
 import ssl
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import (
-    TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
-    Generic,
     Literal,
-    Mapping,
-    Optional,
-    Sequence,
-    Tuple,
-    Type,
-    TypeVar,
-    Union,
+    Unpack,
     cast,
 )
 
@@ -68,36 +59,29 @@ from ._transport.retries import RESEND_MAX
 from ._web.decorator import KEY_RETENTION, RETENTION, Rule
 from ._web.middleware import MAX_BODY
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 # `tenure.testing` sets this variable for child processes. It lists the test's server, and then the
 # other addresses that the test allows. The command line warns about unknown `TENURE_*` names.
 TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS"
 
-T = TypeVar("T")
-L = TypeVar("L", bound=LockBase)
-W = TypeVar("W", bound=WorkerBase)
 
-
-class ClientBase(Redirectable, Generic[L, W]):
+class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
     """The methods that both clients share, because they do no I/O themselves."""
 
-    _lock: Type[L]
-    _worker: Type[W]
+    _lock: type[L]
+    _worker: type[W]
 
     def __init__(
         self,
-        endpoints: Union[str, Sequence[str], None] = None,
+        endpoints: str | Sequence[str] | None = None,
         *,
-        timeout: Optional[Duration] = None,
-        namespace: Optional[str] = None,
-        user: Optional[str] = None,
-        password: Optional[str] = None,
-        token: Optional[str] = None,
-        cacert: Optional[str] = None,
-        cert: Optional[str] = None,
-        key: Optional[str] = None,
+        timeout: Duration | None = None,
+        namespace: str | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        token: str | None = None,
+        cacert: str | None = None,
+        cert: str | None = None,
+        key: str | None = None,
     ) -> None:
         """Connects when it is first used. The defaults come from the environment.
 
@@ -149,7 +133,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         namespace = namespace or env.get("TENURE_NAMESPACE", "")
         self._core = Core(members, login_source(user, password, token), tls, timeout, namespace)
 
-    def __reduce__(self) -> Tuple[Any, ...]:
+    def __reduce__(self) -> tuple[Any, ...]:
         """Lets `multiprocessing` pass a client to a process, which creates its own."""
         is_redirected = self._core is not self._own_core
         given = {"endpoints": self._core.members} if is_redirected else self._given
@@ -159,13 +143,13 @@ class ClientBase(Redirectable, Generic[L, W]):
         self,
         name: str,
         *,
-        ttl: Optional[Duration] = None,
+        ttl: Duration | None = None,
         wait: Duration = 0,
         shared: bool = False,
-        permits: Optional[int] = None,
-        of: Optional[int] = None,
+        permits: int | None = None,
+        of: int | None = None,
         priority: int = 0,
-        session: Optional[SessionBase] = None,
+        session: SessionBase | None = None,
         allow_transaction: bool = False,
     ) -> L:
         """Returns the lock `name`, to use in a `with` block:
@@ -200,9 +184,9 @@ class ClientBase(Redirectable, Generic[L, W]):
     def leader(
         self,
         name: str,
-        value: Union[str, bytes] = "",
+        value: str | bytes = "",
         *,
-        ttl: Optional[Duration] = None,
+        ttl: Duration | None = None,
         wait: Duration = math.inf,
         priority: int = 0,
         allow_transaction: bool = False,
@@ -233,14 +217,14 @@ class ClientBase(Redirectable, Generic[L, W]):
 
     def worker(
         self,
-        queue: Union[str, Sequence[str], Mapping[str, Handler]],
-        handler: Optional[Handler] = None,
+        queue: str | Sequence[str] | Mapping[str, Handler],
+        handler: Handler | None = None,
         *,
         concurrency: int = 1,
-        visibility: Optional[Duration] = None,
-        job_timeout: Optional[Duration] = JOB_TIMEOUT,
+        visibility: Duration | None = None,
+        job_timeout: Duration | None = JOB_TIMEOUT,
         grace: Duration = GRACE,
-        on_error: Optional[ErrorHook] = None,
+        on_error: ErrorHook | None = None,
     ) -> W:
         """Returns a worker, which calls `handler` with each `Job` of `queue`. Start it with
         `run()`.
@@ -273,17 +257,17 @@ class ClientBase(Redirectable, Generic[L, W]):
     def idempotent(
         self,
         *,
-        caller: Optional[Callable[[Any], object]] = None,
-        key: Union[str, Callable[[Any], object], None] = None,
-        service: Union[str, Callable[[Any], object], None] = None,
+        caller: Callable[[Any], object] | None = None,
+        key: str | Callable[[Any], object] | None = None,
+        service: str | Callable[[Any], object] | None = None,
         ttl: Duration = TTL,
-        wait: Optional[Duration] = None,
+        wait: Duration | None = None,
         retention: Duration = RETENTION,
         key_retention: Duration = KEY_RETENTION,
         max_body: int = MAX_BODY,
-        on_unknown: Optional[Literal["ask", "retry"]] = None,
-        settle: Optional[Callable[[UnknownAttempt, Any], SettleResult]] = None,
-        profile: Optional[Literal["webhook"]] = None,
+        on_unknown: Literal["ask", "retry"] | None = None,
+        settle: Callable[[UnknownAttempt, Any], SettleResult] | None = None,
+        profile: Literal["webhook"] | None = None,
     ) -> Rule:
         """A decorator for handlers of Flask, Django and FastAPI, below the route. If a request is
         repeated with the same key, it does not run again, and gets the first response:
@@ -346,19 +330,19 @@ class Client(ClientBase[Lock, Worker]):
     change = blocking(_kv.change)
     read = blocking(_kv.read)
 
-    def run_as_leader(
+    def run_as_leader[T](
         self,
         name: str,
         work: Callable[[Term], T],
         *,
-        value: Union[str, bytes] = "",
-        ttl: Optional[Duration] = None,
+        value: str | bytes = "",
+        ttl: Duration | None = None,
         priority: int = 0,
         lock_delay: Duration = 0,
-        stop: Optional[StopEvent] = None,
-        on_stuck: Optional[Callable[[Term], object]] = None,
+        stop: StopEvent | None = None,
+        on_stuck: Callable[[Term], object] | None = None,
         allow_transaction: bool = False,
-    ) -> Optional[T]:
+    ) -> T | None:
         """Calls `work` in this thread whenever this process is the leader of `name`:
 
             def schedule(term):
@@ -397,7 +381,7 @@ class Client(ClientBase[Lock, Worker]):
         return Counter(self._core, name)
 
     def job(
-        self, id: Optional[str] = None, *, queue: Optional[str] = None, key: Optional[Id] = None
+        self, id: str | None = None, *, queue: str | None = None, key: Id | None = None
     ) -> JobHandle:
         """Returns a handle for the job with this `id`, or with this `key` in `queue`."""
         return JobHandle(self._core, id, queue, key)
@@ -414,17 +398,17 @@ class Client(ClientBase[Lock, Worker]):
         """Returns the registry, to register, find and follow the instances of services."""
         return Registry(self._core)
 
-    def settings(
+    def settings[T](
         self,
         key: str,
         default: T,
         *,
-        parse: Optional[Callable[[str], T]] = None,
-        kind: Optional[Kind] = None,
-        file: Union[str, os.PathLike[str], None] = None,
-        on_change: Optional[Callable[[T], object]] = None,
-        instance: Optional[str] = None,
-        labels: Optional[Mapping[str, str]] = None,
+        parse: Callable[[str], T] | None = None,
+        kind: Kind | None = None,
+        file: str | os.PathLike[str] | None = None,
+        on_change: Callable[[T], object] | None = None,
+        instance: str | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Settings[T]:
         """Returns settings that follow their changes: `limit.value` is always the current value.
 
@@ -463,8 +447,8 @@ class Client(ClientBase[Lock, Worker]):
         return self._core.run(subscription.start(Settings, on_change), "settings")
 
     def follow_leader(
-        self, name: str, *, on_change: Optional[Callback[Optional[Leader]]] = None
-    ) -> Follower[Optional[Leader]]:
+        self, name: str, *, on_change: Callback[Leader | None] | None = None
+    ) -> Follower[Leader | None]:
         """Follows what `get_leader` returns for `name`, so that a lookup needs no call. This raises
         if the first read fails. During a later outage, the last value stays.
 
@@ -476,7 +460,7 @@ class Client(ClientBase[Lock, Worker]):
         return self._core.run(flow, "follow_leader")
 
     def watch(
-        self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None
+        self, prefix: str, *, existing: bool = False, from_revision: int | None = None
     ) -> Watch:
         """Returns the changes of all keys that begin with `prefix`, from this call on:
 
@@ -506,8 +490,8 @@ class Client(ClientBase[Lock, Worker]):
         pool: str,
         quantity: int = 1,
         *,
-        key: Optional[Id] = None,
-        key_retention: Optional[Duration] = None,
+        key: Id | None = None,
+        key_retention: Duration | None = None,
         ttl: Duration = HOLD,
         wait: Duration = 0,
         renew: bool = True,
@@ -573,19 +557,19 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     change = awaiting(_kv.change)
     read = awaiting(_kv.read)
 
-    async def run_as_leader(
+    async def run_as_leader[T](
         self,
         name: str,
         work: Callable[[AsyncTerm], Awaitable[T]],
         *,
-        value: Union[str, bytes] = "",
-        ttl: Optional[Duration] = None,
+        value: str | bytes = "",
+        ttl: Duration | None = None,
         priority: int = 0,
         lock_delay: Duration = 0,
-        stop: Optional[StopEvent] = None,
-        on_stuck: Optional[Callable[[AsyncTerm], object]] = None,
+        stop: StopEvent | None = None,
+        on_stuck: Callable[[AsyncTerm], object] | None = None,
         allow_transaction: bool = False,
-    ) -> Optional[T]:
+    ) -> T | None:
         """Runs `work` in a task whenever this process is the leader of `name`, and cancels that
         task after a loss or a stop. Cancelling this call is a stop too. See `Client.run_as_leader`.
         """
@@ -598,7 +582,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return AsyncCounter(self._core, name)
 
     def job(
-        self, id: Optional[str] = None, *, queue: Optional[str] = None, key: Optional[Id] = None
+        self, id: str | None = None, *, queue: str | None = None, key: Id | None = None
     ) -> AsyncJobHandle:
         """Returns a handle for the job with this `id`, or with this `key` in `queue`."""
         return AsyncJobHandle(self._core, id, queue, key)
@@ -615,17 +599,17 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         """Returns the registry, to register, find and follow the instances of services."""
         return AsyncRegistry(self._core)
 
-    async def settings(
+    async def settings[T](
         self,
         key: str,
         default: T,
         *,
-        parse: Optional[Callable[[str], T]] = None,
-        kind: Optional[Kind] = None,
-        file: Union[str, os.PathLike[str], None] = None,
-        on_change: Optional[Callable[[T], object]] = None,
-        instance: Optional[str] = None,
-        labels: Optional[Mapping[str, str]] = None,
+        parse: Callable[[str], T] | None = None,
+        kind: Kind | None = None,
+        file: str | os.PathLike[str] | None = None,
+        on_change: Callable[[T], object] | None = None,
+        instance: str | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> AsyncSettings[T]:
         """Returns settings that follow their changes. See `Client.settings`. `on_change` runs on
         this event loop, and may be async."""
@@ -635,8 +619,8 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return await self._core.run_async(subscription.start(AsyncSettings, on_change), "settings")
 
     async def follow_leader(
-        self, name: str, *, on_change: Optional[Callback[Optional[Leader]]] = None
-    ) -> AsyncFollower[Optional[Leader]]:
+        self, name: str, *, on_change: Callback[Leader | None] | None = None
+    ) -> AsyncFollower[Leader | None]:
         """Follows the leader of `name`. See `Client.follow_leader`."""
         flow = LeaderSubscription(self._core, name).start(AsyncFollower, on_change)
         return await self._core.run_async(flow, "follow_leader")
@@ -656,7 +640,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return AsyncEnqueuedJob(self._core, queue, options.get("key"), added)
 
     async def watch(
-        self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None
+        self, prefix: str, *, existing: bool = False, from_revision: int | None = None
     ) -> AsyncWatch:
         """Returns the changes of keys, for `async for`. See `Client.watch`."""
         flow = _watch.start(self._core, AsyncWatch, prefix, existing, from_revision)
@@ -672,8 +656,8 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         pool: str,
         quantity: int = 1,
         *,
-        key: Optional[Id] = None,
-        key_retention: Optional[Duration] = None,
+        key: Id | None = None,
+        key_retention: Duration | None = None,
         ttl: Duration = HOLD,
         wait: Duration = 0,
         renew: bool = True,

@@ -5,19 +5,13 @@ from __future__ import annotations
 import functools
 import inspect
 import signal
-from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
+from collections.abc import Callable
+from typing import Any, Concatenate, cast
 
 from ._client import Client
 from ._jobs import sigterm
 from ._once.signatures import BlockingOnce
 from ._transport.errors import InvalidError
-
-if TYPE_CHECKING:
-    from typing_extensions import Concatenate, ParamSpec
-
-    P = ParamSpec("P")
-
-T = TypeVar("T")
 
 
 @functools.cache
@@ -36,7 +30,7 @@ class _CurrentDefault(Client):
         return getattr(default(), name)
 
 
-def _of_default(
+def _of_default[**P, T](
     method: Callable[Concatenate[Client, P], T], client: Callable[[], Client] = lambda: default()
 ) -> Callable[P, T]:
     @functools.wraps(method)

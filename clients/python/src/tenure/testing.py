@@ -22,7 +22,7 @@ import subprocess
 import tempfile
 import time
 import weakref
-from typing import Dict, Iterator, List, Optional, Sequence, Union
+from collections.abc import Iterator, Sequence
 
 from .__main__ import find_binary
 from ._client import TEST_ENDPOINTS, Client
@@ -49,22 +49,22 @@ _pinned: weakref.WeakSet[Core] = weakref.WeakSet()
 class Server:
     """The server of one test."""
 
-    def __init__(self, endpoint: str, allowed: List[str]) -> None:
+    def __init__(self, endpoint: str, allowed: list[str]) -> None:
         self.endpoint = endpoint
         """Its address, as `host:port`."""
         self.client = Client(endpoint)
         _pinned.add(self.client._core)
         self._allowed = allowed
-        self._crashes: List[str] = []
-        self._problems: List[str] = []
-        self._stuck_work: List[str] = []
+        self._crashes: list[str] = []
+        self._problems: list[str] = []
+        self._stuck_work: list[str] = []
 
-    def allow(self, endpoints: Union[str, Sequence[str]]) -> None:
+    def allow(self, endpoints: str | Sequence[str]) -> None:
         """Lets clients with these `endpoints` use them for the rest of the test."""
         self._allowed += addresses(endpoints)
         os.environ[TEST_ENDPOINTS] = ",".join(self._allowed)
 
-    def expire_attempt(self, key: Key, *, scope: Optional[str] = None) -> None:
+    def expire_attempt(self, key: Key, *, scope: str | None = None) -> None:
         """Ends the running attempt of the `once` or request with `key`, or of the step with that
         name, as if its process had died. The next caller is handled according to `on_unknown`.
         If the key is running in several scopes, `scope` must say which one is meant.
@@ -301,13 +301,13 @@ def _environment(endpoint: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _redirect(endpoint: str) -> Iterator[List[str]]:
+def _redirect(endpoint: str) -> Iterator[list[str]]:
     """Gives each client of another server a second core. Whatever the test starts keeps that core,
     so a worker or a renewal that outlives the test never continues at the client's real server.
 
     Returns the list of addresses that are not redirected."""
     existing, had_default = set(_core._cores), default.cache_info().currsize > 0
-    substitutes: Dict[Core, Core] = {}
+    substitutes: dict[Core, Core] = {}
     allowed = [endpoint]
 
     def substitute(core: Core) -> Core:

@@ -3,9 +3,8 @@
 import asyncio
 import types
 
-# The lock of `etcd3` needs tenacity 5, which uses this name when it is imported. Python 3.11 has
-# removed it.
-asyncio.coroutine = getattr(asyncio, "coroutine", types.coroutine)
+# The lock of `etcd3` needs tenacity 5, which uses this removed name when it is imported.
+asyncio.coroutine = types.coroutine
 
 
 def pytest_terminal_summary(terminalreporter):

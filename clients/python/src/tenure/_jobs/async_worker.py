@@ -14,8 +14,7 @@ import asyncio
 import contextlib
 import inspect
 import math
-import sys
-from typing import Callable, List, Optional, Set
+from collections.abc import Callable
 
 from .._leases import django_db
 from .._transport.clock import now
@@ -48,7 +47,7 @@ START_PAUSE = 0.002
 BLOCKED_AFTER = 0.1
 
 # The tasks of abandoned handlers. An event loop keeps only weak references to its tasks.
-_disowned: Set[asyncio.Task[None]] = set()
+_disowned: set[asyncio.Task[None]] = set()
 
 
 def _disown(task: asyncio.Task[None]) -> None:
@@ -69,10 +68,10 @@ class _TaskPool:
         """Done when the last stage has ended."""
         self._core = core
         self._fail = fail
-        self._tasks: Set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._is_cancelled = False
 
-    def start(self, stages: List[Stage]) -> None:
+    def start(self, stages: list[Stage]) -> None:
         for stage in stages:
             task = asyncio.ensure_future(self._run(stage))
             self._tasks.add(task)
@@ -180,10 +179,8 @@ class _Supervisor:
             return
 
         if self._has_cancelled:
-            # The cancellation has missed any task that the handler was not awaiting. Older versions
-            # of Python do not show which tasks it has reached.
-            if sys.version_info >= (3, 11):
-                job._attempt.in_progress.cancel_unprotected()
+            # The cancellation has missed any task that the handler was not awaiting.
+            job._attempt.in_progress.cancel_unprotected()
         elif job._lease.has_ended() or not job._attempt.in_progress.defers_cancellation():
             self._cancel()
         else:
@@ -209,7 +206,7 @@ class AsyncWorker(WorkerBase):
     the thread, or use `Client.worker` for blocking work.
     """
 
-    _database_check: Optional[asyncio.Future[None]] = None
+    _database_check: asyncio.Future[None] | None = None
     _start_gate: _StartGate
 
     async def _handle(self, job: Job) -> None:
@@ -291,10 +288,10 @@ class AsyncWorker(WorkerBase):
         """Runs in the background thread, and gives up the open call of a blocked event loop. That
         is repeated during the block, because the request may fail, or overtake the call."""
         loop = drained.get_loop()
-        given_up: Optional[Json] = None
+        given_up: Json | None = None
 
         while not (drained.done() or loop.is_closed()):
-            turns: List[None] = []
+            turns: list[None] = []
             with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
                 loop.call_soon_threadsafe(turns.append, None)
             yield Pause(receiver.patience)

@@ -23,7 +23,8 @@ import contextlib
 import enum
 import math
 import threading
-from typing import TYPE_CHECKING, Any, Callable, List, NoReturn, Optional, Sequence, Set
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from .._leases.lease import Lease
 from .._once.foreign_errors import ended_other_work, with_causes
@@ -136,8 +137,8 @@ class JobAttempt(LeaseOwner):
         self._mutex = mutex()
 
         # The handler's mistakes. The error that has ended the attempt is in its scope.
-        self._missing_value: Optional[Exception] = None
-        self._fatal_error: Optional[Exception] = None
+        self._missing_value: Exception | None = None
+        self._fatal_error: Exception | None = None
 
         # What the worker reports. Once that is decided, no mistake can make the job dead.
         self._is_decided = False
@@ -148,33 +149,33 @@ class JobAttempt(LeaseOwner):
         self._handler: object = None
         """The handler's own task or thread."""
         self._is_async = False
-        self._stop_reasons: Set[StopReason] = set()
+        self._stop_reasons: set[StopReason] = set()
         self._has_seen_stop = False
         self._grace = GracePeriod()
         self._deadline = now() + timeout
 
         # Its steps, waits and `once` calls.
-        self._unstarted: List[StepWork] = []
-        self._step: Optional[StepWork] = None
+        self._unstarted: list[StepWork] = []
+        self._step: StepWork | None = None
         """The step or wait that is running."""
         self._in_progress = WorkInProgress()
-        self._used: Set[str] = set()
+        self._used: set[str] = set()
 
         # Their stored outcomes.
         self._has_stored_outcome = False
         self._longest_step = 0.0
-        self._failures: List[FailedError] = []
-        self._acted_on: Set[FailedError] = set()
+        self._failures: list[FailedError] = []
+        self._acted_on: set[FailedError] = set()
         """The failures after which the handler has called another step."""
 
         # What a cleanup has asked about its ended job.
-        self._unasked_steps: List[str] = []
-        self._missed_step: Optional[str] = None
+        self._unasked_steps: list[str] = []
+        self._missed_step: str | None = None
         """The first step that it has asked about, but that never began."""
 
         # What a restart of the handler would lose or repeat.
-        self._holds: List[Callable[[], bool]] = []
-        self._locks: List[Callable[[], bool]] = []
+        self._holds: list[Callable[[], bool]] = []
+        self._locks: list[Callable[[], bool]] = []
         self._keyed_call = ""
         """The last call outside of steps that only an expiring key keeps from repeating."""
         self._change = ""
@@ -337,7 +338,7 @@ class JobAttempt(LeaseOwner):
             self._end_caller(self._late_mistake(step))
         self._end_job(self._late_mistake(step))
 
-    def late_call_error(self, step: StepWork) -> Optional[InvalidError]:
+    def late_call_error(self, step: StepWork) -> InvalidError | None:
         """The error for a branch that a success or a suspension has left behind, if it is too late
         to make the job dead."""
         is_unreported = self._is_decided and not self._has_failed
@@ -658,7 +659,7 @@ class JobAttempt(LeaseOwner):
         return self._scope.error is not None
 
     @property
-    def fatal_error(self) -> Optional[Exception]:
+    def fatal_error(self) -> Exception | None:
         """The handler's first mistake that no retry can cure. The job is dead."""
         return self._fatal_error
 
@@ -666,7 +667,7 @@ class JobAttempt(LeaseOwner):
         """Whether a handler that returns completes its job."""
         return not self.has_cause and self._fatal_error is None and not self._has_seen_stop
 
-    def error_to_report(self, raised: Optional[Exception]) -> Optional[Exception]:
+    def error_to_report(self, raised: Exception | None) -> Exception | None:
         """Decides the report. The error that the handler has `raised` counts only if nothing has
         ended the attempt."""
         # This comes first, so that another thread's late step is either fatal, or reported.
@@ -701,7 +702,7 @@ class JobAttempt(LeaseOwner):
         has_forgotten_await = bool(self._unstarted) and not self._failures
         return isinstance(error, Reject) and not has_forgotten_await
 
-    def _uncaught_failure(self, error: Exception) -> Optional[FailedError]:
+    def _uncaught_failure(self, error: Exception) -> FailedError | None:
         """The stored failure that the error is, wraps or groups. Its context does not count: an
         outage inside `except FailedError` deserves another attempt."""
         causes = list(with_causes(error, contexts=False))
@@ -716,7 +717,7 @@ class JobAttempt(LeaseOwner):
                 return failures[0]
         return None
 
-    def hint(self, error: Exception, cleanup_queue: Optional[str], namespace: str) -> str:
+    def hint(self, error: Exception, cleanup_queue: str | None, namespace: str) -> str:
         """Advice for a job that has died of a step's stored failure. A plain retry would only meet
         that failure again."""
         gets_cleanup = cleanup_queue and self.may_start_cleanup(error)
@@ -747,7 +748,7 @@ class JobAttempt(LeaseOwner):
         self._scope.is_over = True
 
 
-def _current_task() -> Optional[asyncio.Task[Any]]:
+def _current_task() -> asyncio.Task[Any] | None:
     return asyncio.current_task() if asyncio._get_running_loop() else None
 
 

@@ -6,7 +6,8 @@ ends the attempt, so a handler never refunds on a guess.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Callable, Coroutine, Generator, List, NoReturn, Optional
+from collections.abc import Callable, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from .._once.failures import decode_failure
 from .._once.results import decode, lacks_value
@@ -44,7 +45,7 @@ class EndedJob:
         """The reason for the cancellation, or else the job's last error."""
         self.effect_key: str = ended["effect_key"]
         """The job's own effect key, by which to look for an effect outside of steps."""
-        self.steps: List[str] = ended["steps"]
+        self.steps: list[str] = ended["steps"]
         """The names of the steps that have begun."""
         self.may_have_run: bool = ended["may_have_run"]
         """Whether its handler may have begun, so code outside of steps may have had its effect."""
@@ -55,7 +56,7 @@ class EndedJob:
         cleanup._attempt.note_ended_steps(self._begun_steps)
 
     @ends_attempt_if_misused
-    def outcome(self, name: str, settle: Optional[Settle] = None) -> StepOutcome:
+    def outcome(self, name: str, settle: Settle | None = None) -> StepOutcome:
         """Returns what this job's step has done. In an `AsyncWorker`, await it.
 
         name: the step's name.
@@ -90,7 +91,7 @@ class StepOutcome:
         *,
         is_done: bool,
         value: Any = None,
-        failure: Optional[FailedError] = None,
+        failure: FailedError | None = None,
     ) -> None:
         self._read = read
         self.is_done = is_done
@@ -126,7 +127,7 @@ class OutcomeRead(StepWork):
     kind = "outcome"
     needs_unique_name = False
 
-    def __init__(self, ended: EndedJob, name: str, settle: Optional[Settle]) -> None:
+    def __init__(self, ended: EndedJob, name: str, settle: Settle | None) -> None:
         body = {"key": f"{name}@{ended.effect_key}"}
         super().__init__(ended._steps, name, body, lambda attempt: None, settle, None)
         self._ended = ended

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
-from typing import Any, Dict, List, Literal, Optional
+from datetime import UTC, datetime
+from typing import Any, Literal
 
 from .._once.keys import Id, id_text
 from .._once.results import json_or_text, to_json, to_sorted_json
@@ -75,7 +75,7 @@ class JobStatus:
 
     id: str
     queue: str
-    key: Optional[str]
+    key: str | None
     state: str
     """`scheduled`, `held`, `ready`, `leased`, `backoff`, `snoozed`, `sleeping`, `waiting`,
     `needs-decision`, `done`, `dead` or `cancelled`."""
@@ -83,26 +83,24 @@ class JobStatus:
     """How many attempts the job has used, including a running one."""
     progress: str = ""
     """What its running handler has last reported."""
-    waiting_for: List[str] = field(default_factory=list)
+    waiting_for: list[str] = field(default_factory=list)
     """The names of the waits, sleeps or undecided steps that hold it up."""
-    unread: List[str] = field(default_factory=list)
+    unread: list[str] = field(default_factory=list)
     """The names of the values that were sent to it, but that its handler has not read."""
     last_error: str = ""
     remaining: float = 0
     """Seconds until its pause or lease ends, or until a finished job is deleted. 0 for a dead
     job that stays until someone decides."""
-    scheduled_at: Optional[datetime] = None
+    scheduled_at: datetime | None = None
     """The time of its schedule's tick, if it has one."""
-    cleanup: Optional[JobCleanup] = None
+    cleanup: JobCleanup | None = None
     """Its cleanup, if it has one. The job can then never be retried."""
-    dropped_values: List[DroppedValue] = field(default_factory=list)
+    dropped_values: list[DroppedValue] = field(default_factory=list)
     """The last eight values that were sent to it in vain, oldest first."""
 
 
 class JobHandleBase(Redirectable):
-    def __init__(
-        self, core: Core, id: Optional[str], queue: Optional[str], key: Optional[Id]
-    ) -> None:
+    def __init__(self, core: Core, id: str | None, queue: str | None, key: Id | None) -> None:
         self._core = core
         self._by_key: Json = {}
         if id is not None and queue is None and key is None:
@@ -254,7 +252,7 @@ class AsyncJobHandle(JobHandleBase):
 
 
 class EnqueuedJobBase(JobHandleBase):
-    def __init__(self, core: Core, queue: str, key: Optional[Id], response: Json) -> None:
+    def __init__(self, core: Core, queue: str, key: Id | None, response: Json) -> None:
         # Calls use the id, because the key may later belong to another job.
         super().__init__(core, response["id"], None, None)
         if key is not None:
@@ -263,7 +261,7 @@ class EnqueuedJobBase(JobHandleBase):
         self.id: str = response["id"]
         self.duplicate: bool = response["duplicate"]
         """Whether the key or merge key was taken, so that this is the earlier job."""
-        self.state: Optional[str] = response.get("state")
+        self.state: str | None = response.get("state")
         """For a duplicate: the state of the earlier job at the time of the enqueue."""
 
     def __str__(self) -> str:
@@ -278,11 +276,11 @@ class AsyncEnqueuedJob(EnqueuedJobBase, AsyncJobHandle):
     """An `EnqueuedJob` for asyncio."""
 
 
-def tick_of(headers: Dict[str, str]) -> Optional[datetime]:
+def tick_of(headers: dict[str, str]) -> datetime | None:
     """The time of a schedule's tick. Any producer can set this header, so it may be invalid."""
     try:
-        return datetime.fromtimestamp(int(headers["tenure-tick-ms"]) / 1000, timezone.utc)
-    except (KeyError, ValueError, OverflowError, OSError):
+        return datetime.fromtimestamp(int(headers["tenure-tick-ms"]) / 1000, UTC)
+    except KeyError, ValueError, OverflowError, OSError:
         return None
 
 

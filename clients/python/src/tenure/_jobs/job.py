@@ -8,18 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import (
-    TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Dict,
     Literal,
     NoReturn,
-    Optional,
     TypedDict,
-    TypeVar,
+    Unpack,
     overload,
 )
 
@@ -48,12 +43,6 @@ from .cleanup import EndedJob
 from .handles import tick_of
 from .steps import JobSteps, StepWork, Wait, ends_attempt_if_misused
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-T = TypeVar("T")
-
-
 PROGRESS_BYTES_MAX = 16 << 10
 PROGRESS_INTERVAL = 1.0
 
@@ -62,7 +51,7 @@ _HEARTBEAT = "/v1/queues:heartbeat"
 
 class StepOptions(TypedDict, total=False):
     fails_with: FailsWith
-    settle: Optional[Callable[[UnknownAttempt], SettleResult]]
+    settle: Callable[[UnknownAttempt], SettleResult] | None
     ttl: Duration
     inserted: bool
     allow_transaction: bool
@@ -73,7 +62,7 @@ class Job:
 
     def __init__(self, core: Core, job: Json, began: float, timeout: float) -> None:
         self.id: str = job["id"]
-        self.key: Optional[str] = job.get("key")
+        self.key: str | None = job.get("key")
         """The idempotency key that the job was enqueued with, or `None`."""
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
@@ -82,7 +71,7 @@ class Job:
         self.attempt: int = job["attempt"]
         """1 for the first attempt."""
         self.max_attempts: int = job["max_attempts"]
-        self.headers: Dict[str, str] = job["headers"]
+        self.headers: dict[str, str] = job["headers"]
         self.last_error: str = job["last_error"]
         self.scheduled_at = tick_of(self.headers)
         """The time of its schedule's tick in UTC, however late the job runs, or else `None`."""
@@ -102,7 +91,7 @@ class Job:
 
         self.ended = EndedJob(self, job["ended"]) if job.get("ended") else None
         """If this job is a cleanup: the job that has ended badly. Cleanups are a preview."""
-        self._cleanup_queue: Optional[str] = job.get("cleanup_queue")
+        self._cleanup_queue: str | None = job.get("cleanup_queue")
 
         # The worker sets these.
         self._latest_start: Callable[[], float] = lambda: began
@@ -157,7 +146,7 @@ class Job:
     ) -> Any: ...
 
     @overload
-    def step(
+    def step[T](
         self,
         name: str,
         work: Callable[[Attempt], Awaitable[T]],
@@ -167,17 +156,17 @@ class Job:
     ) -> Coroutine[Any, Any, T]: ...
 
     @overload
-    def step(
+    def step[T](
         self,
         name: str,
         work: Callable[[Attempt], Awaitable[T]],
         *,
         on_unknown: Literal["skip"],
         **options: Unpack[StepOptions],
-    ) -> Coroutine[Any, Any, Optional[T]]: ...
+    ) -> Coroutine[Any, Any, T | None]: ...
 
     @overload
-    def step(
+    def step[T](
         self,
         name: str,
         work: Callable[[Attempt], T],
@@ -187,14 +176,14 @@ class Job:
     ) -> T: ...
 
     @overload
-    def step(
+    def step[T](
         self,
         name: str,
         work: Callable[[Attempt], T],
         *,
         on_unknown: Literal["skip"],
         **options: Unpack[StepOptions],
-    ) -> Optional[T]: ...
+    ) -> T | None: ...
 
     @ends_attempt_if_misused
     def step(
@@ -204,7 +193,7 @@ class Job:
         *,
         on_unknown: Literal["ask", "retry", "skip"] = "ask",
         fails_with: FailsWith = None,
-        settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
+        settle: Callable[[UnknownAttempt], SettleResult] | None = None,
         ttl: Duration = TTL,
         inserted: bool = False,
         allow_transaction: bool = False,

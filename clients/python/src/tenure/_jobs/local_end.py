@@ -11,7 +11,7 @@ work is protected too.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, List, Set
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from .._once.work import Work
@@ -24,7 +24,7 @@ class WorkInProgress:
     """The steps and `once` calls of a handler, from their begin until their outcome is stored."""
 
     def __init__(self) -> None:
-        self._works: Set[Work] = set()
+        self._works: set[Work] = set()
 
     def add(self, work: Work) -> None:
         self._works.add(work)
@@ -32,10 +32,10 @@ class WorkInProgress:
     def remove(self, work: Work) -> None:
         self._works.discard(work)
 
-    def all(self) -> Set[Work]:
+    def all(self) -> set[Work]:
         return self._works.copy()
 
-    def protected(self) -> List[Work]:
+    def protected(self) -> list[Work]:
         return [work for work in self._works.copy() if work.has_begun and work.scope.is_protected]
 
     def is_all_protected(self) -> bool:
@@ -56,6 +56,6 @@ class WorkInProgress:
         cancelled = [work.cancel() for work in outermost]
         return any(cancelled)
 
-    def _unprotected(self) -> List[Work]:
+    def _unprotected(self) -> list[Work]:
         running = [work for work in self._works.copy() if work.has_begun and not work.scope.is_over]
         return [work for work in running if not work.scope.is_in_protected_work()]

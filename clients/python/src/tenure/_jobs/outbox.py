@@ -12,8 +12,9 @@ import contextlib
 import json
 import sys
 import time
+from collections.abc import Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Dict, Iterator, Optional, TypedDict, cast
+from typing import Any, TypedDict, Unpack, cast
 
 from .._leases import django_db
 from .._once.keys import Id
@@ -23,9 +24,6 @@ from .._transport.clock import Duration
 from .._transport.core import Json, given, read_payload
 from .._transport.errors import InvalidError
 from .queues import JobOptions, new_job
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 PAYLOAD_BYTES_MAX = 256 * 1024
 QUEUE_BYTES_MAX = 255
@@ -70,18 +68,18 @@ _DRIVERS = {**_BLOCKING, "psycopg.AsyncConnection": "psycopg", "aiosqlite.Connec
 
 
 class OutboxOptions(TypedDict, total=False):
-    delay: Optional[Duration]
-    at: Optional[datetime]
-    key: Optional[Id]
-    key_retention: Optional[Duration]
+    delay: Duration | None
+    at: datetime | None
+    key: Id | None
+    key_retention: Duration | None
     priority: int
-    group: Optional[str]
-    tenant: Optional[str]
-    max_attempts: Optional[int]
-    headers: Optional[Dict[str, str]]
-    visibility: Optional[Duration]
-    retention: Optional[Duration]
-    expire_after: Optional[Duration]
+    group: str | None
+    tenant: str | None
+    max_attempts: int | None
+    headers: dict[str, str] | None
+    visibility: Duration | None
+    retention: Duration | None
+    expire_after: Duration | None
 
 
 def add_to_outbox(
@@ -275,7 +273,7 @@ def _commits_at_once(kind: str, connection: Any) -> bool:
         is_in_transaction = connection.server_status & 1
         return bool(connection.get_autocommit() and not is_in_transaction)
     if kind == "sqlite3":
-        is_explicit = getattr(connection, "autocommit", None) is True  # Since Python 3.12.
+        is_explicit = getattr(connection, "autocommit", None) is True  # aiosqlite lacks it.
         return (is_explicit or connection.isolation_level is None) and not connection.in_transaction
     if kind == "django":
         return django_db.would_commit_at_once(connection)
@@ -304,7 +302,7 @@ def _require_transaction(commits_at_once: bool) -> None:
         )
 
 
-def _kind(tx: object, kinds: Dict[str, str]) -> Optional[str]:
+def _kind(tx: object, kinds: dict[str, str]) -> str | None:
     # Unlike `type`, `__class__` sees through the proxies of tracing libraries.
     for base in tx.__class__.__mro__:
         package = base.__module__.partition(".")[0]

@@ -8,7 +8,8 @@ Every change passes here, so the job also notes which of them a wait would make 
 
 from __future__ import annotations
 
-from typing import Any, Callable, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from .._transport.core import Json
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Dict, List, Literal, Optional, TypedDict, Union
+from datetime import UTC, datetime
+from typing import Literal, TypedDict, Unpack
 
 from .._leases import django_db
 from .._once.keys import Id, id_text, key_fields
@@ -17,9 +17,6 @@ from .._transport.durations import milliseconds
 from .._transport.errors import InvalidError, NotFoundError, describe_job, is_missing_namespace
 from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
 from .handles import EnqueuedJob
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 log = logging.getLogger("tenure")
 
@@ -34,23 +31,23 @@ _ON_DUPLICATE = {"return": "RETURN_EXISTING", "replace": "REPLACE_PAYLOAD", "err
 
 
 class ScheduledJobOptions(TypedDict, total=False):
-    delay: Optional[Duration]
-    merge_key: Optional[Id]
+    delay: Duration | None
+    merge_key: Id | None
     merge_until: Literal["started", "done"]
     priority: int
-    group: Optional[str]
-    tenant: Optional[str]
-    max_attempts: Optional[int]
-    headers: Optional[Dict[str, str]]
-    visibility: Optional[Duration]
-    retention: Optional[Duration]
-    expire_after: Optional[Duration]
+    group: str | None
+    tenant: str | None
+    max_attempts: int | None
+    headers: dict[str, str] | None
+    visibility: Duration | None
+    retention: Duration | None
+    expire_after: Duration | None
 
 
 class JobOptions(ScheduledJobOptions, total=False):
-    at: Optional[datetime]
-    key: Optional[Id]
-    key_retention: Optional[Duration]
+    at: datetime | None
+    key: Id | None
+    key_retention: Duration | None
     on_duplicate: Literal["return", "replace", "error"]
 
 
@@ -124,21 +121,21 @@ def configure_queue(
     on: HasCore,
     name: str,
     *,
-    rate_limit: Optional[int] = None,
-    rate_period: Optional[Duration] = None,
-    in_flight: Optional[int] = None,
-    tenant_in_flight: Optional[int] = None,
-    max_attempts: Optional[int] = None,
-    backoff_first: Optional[Duration] = None,
-    backoff_max: Optional[Duration] = None,
-    visibility: Optional[Duration] = None,
-    retention: Optional[Duration] = None,
-    done_max: Optional[int] = None,
-    dead_retention: Optional[Duration] = None,
-    dead_blocks_group: Optional[bool] = None,
-    jobs_max: Optional[int] = None,
-    paused: Optional[bool] = None,
-    cleanup: Optional[str] = None,
+    rate_limit: int | None = None,
+    rate_period: Duration | None = None,
+    in_flight: int | None = None,
+    tenant_in_flight: int | None = None,
+    max_attempts: int | None = None,
+    backoff_first: Duration | None = None,
+    backoff_max: Duration | None = None,
+    visibility: Duration | None = None,
+    retention: Duration | None = None,
+    done_max: int | None = None,
+    dead_retention: Duration | None = None,
+    dead_blocks_group: bool | None = None,
+    jobs_max: int | None = None,
+    paused: bool | None = None,
+    cleanup: str | None = None,
 ) -> Flow[None]:
     """Changes the given settings of the queue `name`, and creates it if necessary. Raises
     `RefusedError` for a value that is out of range.
@@ -228,13 +225,13 @@ def check_merge(payload: object, options: JobOptions) -> None:
     )
 
 
-def _choice(label: str, value: str, choices: Dict[str, str]) -> str:
+def _choice(label: str, value: str, choices: dict[str, str]) -> str:
     if value not in choices:
         raise InvalidError(f"{label} is `{value}`: use {' or '.join(choices)}")
     return choices[value]
 
 
-def _encode(payload: object) -> Union[str, bytes]:
+def _encode(payload: object) -> str | bytes:
     if isinstance(payload, (str, bytes, bytearray, memoryview)):
         return payload if isinstance(payload, str) else bytes(payload)
     try:
@@ -253,7 +250,7 @@ class ScheduleInfo:
     paused: bool
     state: str
     """`ok`, `paused`, `refused`, `late`, `failing`, `missed`, `waiting` or `overlapping`."""
-    next: List[datetime]
+    next: list[datetime]
     """The next five ticks. Empty while the schedule is paused."""
 
 
@@ -263,9 +260,9 @@ def put(
     queue: str,
     payload: object = "",
     *,
-    time_zone: Optional[str] = None,
+    time_zone: str | None = None,
     no_overlap: bool = False,
-    grace: Optional[Duration] = None,
+    grace: Duration | None = None,
     **options: Unpack[ScheduledJobOptions],
 ) -> Flow[None]:
     """Creates or changes the schedule. A repeat changes nothing, so every process may call this
@@ -290,7 +287,7 @@ def put(
     yield from schedule._core.change("/v1/schedules:put", body)
 
 
-def get(schedule: Handle) -> Flow[Optional[ScheduleInfo]]:
+def get(schedule: Handle) -> Flow[ScheduleInfo | None]:
     """Returns the state of the schedule, or `None` if it does not exist."""
     try:
         response = yield from schedule._core.read("/v1/schedules:get", {"name": schedule.name})
@@ -299,7 +296,7 @@ def get(schedule: Handle) -> Flow[Optional[ScheduleInfo]]:
             raise
         return None
     info = response["schedule"]
-    ticks = [datetime.fromtimestamp(int(ms) / 1000, timezone.utc) for ms in info["next_unix_ms"]]
+    ticks = [datetime.fromtimestamp(int(ms) / 1000, UTC) for ms in info["next_unix_ms"]]
     zone = info["time_zone"] or "UTC"
     return ScheduleInfo(info["calendar"], zone, info["queue"], info["paused"], info["state"], ticks)
 

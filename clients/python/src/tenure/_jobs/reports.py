@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import os
 import traceback
-from typing import Optional, Tuple
 
 from .._once.failures import unproven_hint
 from .._once.foreign_errors import with_causes
@@ -38,11 +37,11 @@ RELEASE = "/v1/queues:release"
 _PACKAGE_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
-def ack(*jobs: Job) -> Tuple[str, Json]:
+def ack(*jobs: Job) -> tuple[str, Json]:
     return ACK, {"receipts": [{**receipt(job), **job._result} for job in jobs]}
 
 
-def unread_value_error(job: Job, response: Json) -> Optional[InvalidError]:
+def unread_value_error(job: Job, response: Json) -> InvalidError | None:
     """The error for a job whose ack has made it dead instead of done."""
     receipts = response.get("settled", ())
     if not any(one.get("value_unread") and one["id"] == job.id for one in receipts):
@@ -56,7 +55,7 @@ def unread_value_error(job: Job, response: Json) -> Optional[InvalidError]:
     )
 
 
-def put_back(job: Job) -> Tuple[str, Json]:
+def put_back(job: Job) -> tuple[str, Json]:
     """The call that returns a job to the queue without counting the attempt."""
     return RELEASE, {**receipt(job), "stopping": True}
 
@@ -105,7 +104,7 @@ def nack(error: Exception, job: Job) -> Json:
     return body
 
 
-def find_snooze(error: Exception, job: Job) -> Optional[Snooze]:
+def find_snooze(error: Exception, job: Job) -> Snooze | None:
     """The snooze that the error is, wraps or groups, unless another decision overrides it."""
     if isinstance(error, Snooze):
         return error
@@ -119,7 +118,7 @@ def find_snooze(error: Exception, job: Job) -> Optional[Snooze]:
     return None
 
 
-def release(error: Exception, job: Job) -> Optional[Json]:
+def release(error: Exception, job: Job) -> Json | None:
     """The request that releases the job, if the error only means that it has to wait."""
     if job._attempt.cancel_requested:
         return None

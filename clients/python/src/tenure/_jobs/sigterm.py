@@ -26,7 +26,8 @@ import signal
 import sys
 import threading
 import time
-from typing import Callable, Dict, Iterator, NoReturn, Optional, Set
+from collections.abc import Callable, Iterator
+from typing import NoReturn
 
 from .._leases import campaign
 from .._transport import core
@@ -34,11 +35,11 @@ from .._transport import core
 EXIT_POLL = 0.02
 
 # The function that stops each running worker, with its event loop if it has one.
-_workers: Dict[Callable[[], None], Optional[asyncio.AbstractEventLoop]] = {}
+_workers: dict[Callable[[], None], asyncio.AbstractEventLoop | None] = {}
 # The signal has arrived, and the exit waits for those workers.
 is_pending = False
 # The threads that have blocked the signal for their fork.
-_forking: Set[int] = set()
+_forking: set[int] = set()
 
 
 def handle(number: int, frame: object) -> None:
@@ -78,7 +79,7 @@ def _terminate() -> NoReturn:
 
 @contextlib.contextmanager
 def delaying_exit(
-    stop: Callable[[], None], loop: Optional[asyncio.AbstractEventLoop] = None
+    stop: Callable[[], None], loop: asyncio.AbstractEventLoop | None = None
 ) -> Iterator[None]:
     """During the block, SIGTERM calls `stop`, which must not use the client."""
     _workers[stop] = loop
@@ -98,7 +99,7 @@ def delaying_exit(
             _end_delay(loop)
 
 
-def _end_delay(loop: Optional[asyncio.AbstractEventLoop]) -> None:
+def _end_delay(loop: asyncio.AbstractEventLoop | None) -> None:
     if not is_pending:
         _replace_handler(_delay_default, signal.SIG_DFL)
     elif loop is None:

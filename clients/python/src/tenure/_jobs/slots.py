@@ -10,7 +10,7 @@ call. If it may wait for new jobs, they are acknowledged alone, so no ack waits 
 from __future__ import annotations
 
 from collections import deque
-from typing import Deque, List, NamedTuple
+from typing import NamedTuple
 
 from .._transport.threads import mutex
 from .job import Job
@@ -24,7 +24,7 @@ RESULT_BYTES_PER_CALL = 256 << 10
 class Call(NamedTuple):
     """The plan for one receive call."""
 
-    finished: List[Job]
+    finished: list[Job]
     """The jobs that it acknowledges."""
     wanted: int
     may_wait: bool
@@ -35,7 +35,7 @@ class Slots:
 
     def __init__(self, count: int) -> None:
         self._count = self._free = count
-        self._finished: Deque[Job] = deque()
+        self._finished: deque[Job] = deque()
         """The jobs whose acks join the next call. They still have their slots."""
         self._collects_acks = True
         self._is_in_round = False
@@ -55,7 +55,7 @@ class Slots:
                 self._finished.append(job)
             return self._collects_acks
 
-    def stop_collecting(self) -> List[Job]:
+    def stop_collecting(self) -> list[Job]:
         """Refuses acks until the round ends. Returns the jobs whose acks were collected."""
         with self._mutex:
             self._collects_acks = False
@@ -90,9 +90,9 @@ class Slots:
             self._collects_acks = True
             self._is_in_round = False
 
-    def _take_finished(self) -> List[Job]:
+    def _take_finished(self) -> list[Job]:
         """Takes as many finished jobs as fit into one call."""
-        taken: List[Job] = []
+        taken: list[Job] = []
         result_bytes = 0
         while self._finished and len(taken) < JOBS_PER_CALL:
             result_bytes += len(self._finished[0]._result.get("result", "").encode())

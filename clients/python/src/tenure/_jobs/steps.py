@@ -22,18 +22,11 @@ import logging
 import os
 import traceback
 import warnings
+from collections.abc import Callable, Coroutine, Generator
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
-    Coroutine,
-    Generator,
     NoReturn,
-    Optional,
-    Set,
-    Tuple,
-    TypeVar,
-    Union,
     cast,
 )
 
@@ -68,13 +61,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("tenure")
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
-after_work: Optional[Callable[[StepWork], None]] = None
+after_work: Callable[[StepWork], None] | None = None
 
 # The queues and error types that `warn_of_repeat` has reported. Step names would have no bound.
-_warned_failures: Set[Tuple[str, str]] = set()
+_warned_failures: set[tuple[str, str]] = set()
 
 
 class JobSteps:
@@ -266,11 +258,11 @@ class JobSteps:
         self.attempt.refuse_missing_value(error)
 
 
-def ends_attempt_if_misused(step: F) -> F:
+def ends_attempt_if_misused[F: Callable[..., Any]](step: F) -> F:
     """Keeps a handler from taking a wrong argument of a step or wait for its outcome."""
 
     @functools.wraps(step)
-    def checked(job: Union[Job, EndedJob], *args: Any, **options: Any) -> Any:
+    def checked(job: Job | EndedJob, *args: Any, **options: Any) -> Any:
         try:
             return step(job, *args, **options)
         except FailedError:
@@ -292,13 +284,13 @@ class StepWork(Work):
         self.steps = steps
         self.name = name
         self.label = f"the step `{name}` of {steps.job_label}"
-        self.unstorable: Optional[str] = None
+        self.unstorable: str | None = None
         """Why the value could not be stored, if this attempt has tried."""
 
     def __str__(self) -> str:
         return f"the {self.kind} `{self.name}`"
 
-    def run(self, core: Core) -> Flow[Union[Once, FailedError]]:
+    def run(self, core: Core) -> Flow[Once | FailedError]:
         return run_once(core, self, until=0)
 
     def guard(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
@@ -319,7 +311,7 @@ class StepWork(Work):
         if self.scope.error is None:
             self.steps.record(self, error)
 
-    def log_undeclared(self, error: BaseException, doubt: Optional[str]) -> None:
+    def log_undeclared(self, error: BaseException, doubt: str | None) -> None:
         kind = type(error)
         if issubclass(kind, RetryableError) or not issubclass(kind, Exception):
             return

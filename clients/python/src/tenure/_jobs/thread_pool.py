@@ -19,7 +19,7 @@ import contextvars
 import itertools
 import threading
 from collections import deque
-from typing import Callable, Deque, List, Optional
+from collections.abc import Callable
 
 from .._leases import django_db
 from .._transport.context import outside_of_work
@@ -43,8 +43,8 @@ class ThreadPool:
         self._lock = threading.Lock()
         self._wakeup = threading.Condition(self._lock)
         self._thread_ended = threading.Condition(self._lock)
-        self._jobs: Deque[Stage] = deque()
-        self._calls: Deque[Stage] = deque()
+        self._jobs: deque[Stage] = deque()
+        self._calls: deque[Stage] = deque()
         """The queued stages that run no job."""
         self._unfinished = 0
         """How many stages are queued or running."""
@@ -54,7 +54,7 @@ class ThreadPool:
         """A thread was started or woken, and has not looked at the queue yet."""
         self._is_closed = False
 
-    def start(self, stages: List[Stage]) -> None:
+    def start(self, stages: list[Stage]) -> None:
         with self._lock:
             self._enqueue(stages)
             self._unfinished += len(stages)
@@ -78,7 +78,7 @@ class ThreadPool:
         with self._lock:
             self._thread_ended.wait_for(lambda: not self._threads, timeout)
 
-    def _enqueue(self, stages: List[Stage]) -> None:
+    def _enqueue(self, stages: list[Stage]) -> None:
         for stage in stages:
             queue = self._jobs if stage.runs_job else self._calls
             queue.append(stage)
@@ -148,7 +148,7 @@ class ThreadPool:
                     self.drained.set()
                 stage = self._take(was_called=False)
 
-    def _take(self, was_called: bool) -> Optional[Stage]:
+    def _take(self, was_called: bool) -> Stage | None:
         """Waits for a stage, or returns `None` if the thread must end. The caller has the lock."""
         while not self._has_queued():
             if self._is_closed:

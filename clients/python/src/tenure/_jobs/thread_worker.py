@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
-from typing import Any, Dict, List
+from typing import Any
 
 from .._leases import django_db
 from .._transport.errors import LostError, TenureError
@@ -40,10 +40,10 @@ class Worker(WorkerBase):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._threads: Dict[Job, threading.Thread] = {}
+        self._threads: dict[Job, threading.Thread] = {}
         """The thread of each running handler. Removing a job claims the right to end its
         attempt. After that, an abandoned handler can only report a late success."""
-        self._abandoned: List[threading.Thread] = []
+        self._abandoned: list[threading.Thread] = []
 
     def _handle(self, job: Job) -> None:
         """Calls the handler in this thread. Raises `Abandoned` if the worker has given up on the
@@ -72,7 +72,7 @@ class Worker(WorkerBase):
                     self._core.run(self._ack_late(job))
                 raise Abandoned
 
-    def _claim_overdue(self) -> List[Job]:
+    def _claim_overdue(self) -> list[Job]:
         """Takes the jobs away from handlers that have ignored their timeout."""
         claimed = []
         for job in self._threads.copy():
@@ -84,7 +84,7 @@ class Worker(WorkerBase):
                 claimed.append(job)
         return claimed
 
-    def _give_up(self, jobs: List[Job]) -> None:
+    def _give_up(self, jobs: list[Job]) -> None:
         """Ends the attempts of handlers that have ignored the end of the grace period."""
         for job in jobs:
             thread = self._threads.pop(job, None)
@@ -151,7 +151,7 @@ class Worker(WorkerBase):
 
         pool.drained.wait(STOPPING_POLL if self._stopping else RUNNING_POLL)
 
-    def _report_overdue(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
+    def _report_overdue(self, receiver: Receiver, job: Job) -> Flow[list[Stage]]:
         yield from self._run_attempt(job, abandon_overdue)
         return self._free_slot(receiver)
 

@@ -41,18 +41,10 @@ import logging
 import math
 import secrets
 import threading
+from collections.abc import Callable, Mapping, Sequence
 from typing import (
-    Callable,
-    Dict,
-    List,
-    Mapping,
     NamedTuple,
     NoReturn,
-    Optional,
-    Sequence,
-    Set,
-    Tuple,
-    Union,
 )
 
 from .._leases.session import process
@@ -124,7 +116,7 @@ ErrorHook = Callable[[Exception, Job], object]
 
 
 class Stage(NamedTuple):
-    flow: Flow[List[Stage]]
+    flow: Flow[list[Stage]]
     runs_job: bool = False
     """False for the stages that only call the server, such as a round."""
 
@@ -132,7 +124,7 @@ class Stage(NamedTuple):
 class Received(NamedTuple):
     """What a round's call has returned."""
 
-    jobs: List[Job]
+    jobs: list[Job]
     has_waited: bool
     response: Json
 
@@ -153,7 +145,7 @@ class Receiver:
         """How long the loop pauses after its next failure."""
         self.was_login_refused = False
         self.patience = PATIENCE
-        self._unclaimed: List[Json] = []
+        self._unclaimed: list[Json] = []
         """The numbers of the open call, until a thread claims it."""
 
     def next_call(self) -> Json:
@@ -165,7 +157,7 @@ class Receiver:
         self._unclaimed.append(numbers)
         return numbers
 
-    def claim_call(self) -> Optional[Json]:
+    def claim_call(self) -> Json | None:
         """Returns the numbers of the open call, but only to the first thread that asks: the loop
         uses the response, or the background thread gives the call up."""
         try:
@@ -173,7 +165,7 @@ class Receiver:
         except IndexError:
             return None
 
-    def note_discarded(self, jobs: List[Json]) -> None:
+    def note_discarded(self, jobs: list[Json]) -> None:
         """A worker that is blocked again and again would never get a job, so it waits longer each
         time. It may take twice the patience to find a block, and that is a third of a lease."""
         if jobs:
@@ -187,13 +179,13 @@ class WorkerBase(HasCore):
     def __init__(
         self,
         core: Core,
-        queue: Union[str, Sequence[str], Mapping[str, Handler]],
-        handler: Optional[Handler],
+        queue: str | Sequence[str] | Mapping[str, Handler],
+        handler: Handler | None,
         concurrency: int = 1,
-        visibility: Optional[Duration] = None,
-        job_timeout: Optional[Duration] = JOB_TIMEOUT,
+        visibility: Duration | None = None,
+        job_timeout: Duration | None = JOB_TIMEOUT,
         grace: Duration = GRACE,
-        on_error: Optional[ErrorHook] = None,
+        on_error: ErrorHook | None = None,
     ) -> None:
         if concurrency < 1:
             raise InvalidError(f"concurrency is {concurrency}: it must be at least 1")
@@ -220,18 +212,18 @@ class WorkerBase(HasCore):
             self._receive_options["visibility_ms"] = milliseconds(visibility, "visibility")
 
         self._turns = itertools.count()
-        self._receivers: Dict[str, Receiver] = {}
-        self._waiting: Set[str] = set()
+        self._receivers: dict[str, Receiver] = {}
+        self._waiting: set[str] = set()
         """The ids of the receivers that have an open call."""
-        self._running: Set[Job] = set()
+        self._running: set[Job] = set()
         """Jobs whose handler is running."""
-        self._unreported: Dict[Job, Tuple[str, Json]] = {}
+        self._unreported: dict[Job, tuple[str, Json]] = {}
         """The outcomes that no server has received yet. A job that waits for a thread or task is
         here too, to be put back if it never gets one."""
         self._latest_start = -math.inf
         """When the newest handler has started."""
         self._has_dropped_result = False
-        self._failures: List[BaseException] = []
+        self._failures: list[BaseException] = []
         """The errors that have stopped the worker."""
 
         self._stopping = False
@@ -274,11 +266,11 @@ class WorkerBase(HasCore):
         self._core.background.spawn(self._check_connection())
         return receiver
 
-    def _next_round(self, receiver: Receiver) -> List[Stage]:
+    def _next_round(self, receiver: Receiver) -> list[Stage]:
         """Continues the loop, unless it is running or has no free slot."""
         return [Stage(self._round(receiver))] if receiver.slots.begin_round() else []
 
-    def _round(self, receiver: Receiver) -> Flow[List[Stage]]:
+    def _round(self, receiver: Receiver) -> Flow[list[Stage]]:
         """Makes one receive call, or ends the loop if the worker is stopping."""
         slots = receiver.slots
         if self._stopping:
@@ -319,7 +311,7 @@ class WorkerBase(HasCore):
         stages = [Stage(self._run_job(receiver, job), runs_job=True) for job in jobs]
         return stages + self._next_round(receiver)
 
-    def _recover(self, receiver: Receiver, error: TenureError) -> Flow[List[Stage]]:
+    def _recover(self, receiver: Receiver, error: TenureError) -> Flow[list[Stage]]:
         """Ends a round whose call has failed, although it had no acks."""
         is_login_refused = isinstance(error, RefusedError) and error.code == "UNAUTHENTICATED"
 
@@ -338,7 +330,7 @@ class WorkerBase(HasCore):
         receiver.slots.end_round()
         return self._next_round(receiver)
 
-    def _run_job(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
+    def _run_job(self, receiver: Receiver, job: Job) -> Flow[list[Stage]]:
         is_done = yield from self._process(job)
         if not is_done:
             return self._free_slot(receiver)
@@ -348,10 +340,10 @@ class WorkerBase(HasCore):
             return self._next_round(receiver)
         return (yield from self._lone_ack(receiver, job))
 
-    def _lone_acks(self, receiver: Receiver, jobs: List[Job]) -> List[Stage]:
+    def _lone_acks(self, receiver: Receiver, jobs: list[Job]) -> list[Stage]:
         return [Stage(self._lone_ack(receiver, job)) for job in jobs]
 
-    def _lone_ack(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
+    def _lone_ack(self, receiver: Receiver, job: Job) -> Flow[list[Stage]]:
         try:
             # A queue that keeps no finished jobs would refuse a second ack.
             if job._is_acknowledged:
@@ -362,7 +354,7 @@ class WorkerBase(HasCore):
             job._lease.end("this worker is done with it")
         return self._free_slot(receiver)
 
-    def _free_slot(self, receiver: Receiver) -> List[Stage]:
+    def _free_slot(self, receiver: Receiver) -> list[Stage]:
         receiver.slots.free()
         return self._next_round(receiver)
 
@@ -410,7 +402,7 @@ class WorkerBase(HasCore):
         finally:
             self._checking_connection.release()
 
-    def _probe(self) -> Flow[Optional[UnavailableError]]:
+    def _probe(self) -> Flow[UnavailableError | None]:
         """Returns the error if no server responds, or `None` if one does or the worker has
         stopped."""
         try:
@@ -421,7 +413,7 @@ class WorkerBase(HasCore):
             return None if self._stopping else error
         return None
 
-    def _receive(self, receiver: Receiver, call: Call) -> Flow[Optional[Received]]:
+    def _receive(self, receiver: Receiver, call: Call) -> Flow[Received | None]:
         """Returns `None` if the worker is stopping and makes no call, or the call was given up."""
         # The job's lease counts from `sent`, so a slow lookup must come before that.
         yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
@@ -571,7 +563,7 @@ class WorkerBase(HasCore):
                 job._lease.end("this worker is done with it")
         return is_done
 
-    def _traced_call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
+    def _traced_call(self, job: Job, call: Handler) -> Flow[Exception | None]:
         try:
             with job._span.current():
                 error = yield from self._call(job, call)
@@ -585,7 +577,7 @@ class WorkerBase(HasCore):
         job._span.end(error if has_failed else None)
         return error
 
-    def _call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
+    def _call(self, job: Job, call: Handler) -> Flow[Exception | None]:
         """Calls `call`. Publishes and returns the error that ends the attempt, if any."""
         self._running.add(job)
         try:
@@ -704,8 +696,8 @@ def _unread_value_logger(job: Job) -> Callable[[Json], None]:
 
 
 def _handlers(
-    queue: Union[str, Sequence[str], Mapping[str, Handler]], handler: Optional[Handler]
-) -> Dict[str, Handler]:
+    queue: str | Sequence[str] | Mapping[str, Handler], handler: Handler | None
+) -> dict[str, Handler]:
     if queue and isinstance(queue, Mapping) and handler is None:
         return dict(queue)
     if queue and not isinstance(queue, Mapping) and handler is not None:
@@ -715,7 +707,7 @@ def _handlers(
     )
 
 
-def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
+def _error_of(job: Job, call: Handler) -> Flow[Exception | None]:
     """Returns the handler's error. Raises only what ends the worker's thread or task."""
     try:
         yield Do(lambda: call(job))

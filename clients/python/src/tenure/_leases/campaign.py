@@ -19,7 +19,6 @@ has started, a blocked loop loses its session, and another candidate leads.
 from __future__ import annotations
 
 import asyncio
-import builtins
 import contextlib
 import contextvars
 import dataclasses
@@ -32,7 +31,8 @@ import os
 import random
 import sys
 import threading
-from typing import Any, Callable, Generic, NoReturn, Optional, Protocol, Tuple, Type, TypeVar, cast
+from collections.abc import Callable
+from typing import Any, NoReturn, Protocol, cast
 
 from .._transport import threads
 from .._transport.clock import Duration, now
@@ -77,7 +77,6 @@ from .session import abandon, note_ended
 
 log = logging.getLogger("tenure")
 
-T = TypeVar("T")
 
 # The longest pause between two campaigns that have failed.
 BACKOFF_MAX = 1.0
@@ -99,9 +98,9 @@ _MISTAKES = ("INVALID", "TOO_LARGE", "NOT_FOUND", "UNAUTHENTICATED", "DENIED")
 _OUTAGE_MESSAGE = "the work of `%s` has failed in an outage, so only its term ends"
 
 # Replaces the exit for stuck work. `tenure.testing` sets it during a test.
-fail_test: Optional[Callable[[str], object]] = None
+fail_test: Callable[[str], object] | None = None
 # The terms whose work encloses the calling code.
-_terms: contextvars.ContextVar[Tuple[TermBase, ...]]
+_terms: contextvars.ContextVar[tuple[TermBase, ...]]
 _terms = contextvars.ContextVar("tenure.terms", default=())
 # How often `stop_all` has been called.
 _stop_count = 0
@@ -163,13 +162,13 @@ class AsyncTerm(TermBase):
 
 
 @dataclasses.dataclass
-class Outcome(Generic[T]):
+class Outcome[T]:
     """What the work has returned or raised."""
 
-    result: Optional[T] = None
-    error: Optional[BaseException] = None
+    result: T | None = None
+    error: BaseException | None = None
 
-    def unwrap(self) -> Optional[T]:
+    def unwrap(self) -> T | None:
         if self.error is not None:
             raise self.error
         return self.result
@@ -207,7 +206,7 @@ class _LoopProbe:
         self._has_response = True
 
 
-class Campaign(Generic[T]):
+class Campaign[T]:
     """One call of `run_as_leader`."""
 
     def __init__(
@@ -216,9 +215,9 @@ class Campaign(Generic[T]):
         name: str,
         work: Callable[[Any], object],
         body: Json,
-        ttl: Optional[Duration],
-        stop: Optional[StopEvent],
-        on_stuck: Optional[Callable[[Any], object]],
+        ttl: Duration | None,
+        stop: StopEvent | None,
+        on_stuck: Callable[[Any], object] | None,
     ) -> None:
         if not callable(work):
             raise InvalidError("the second argument must be the work: pass a value as `value=`")
@@ -245,13 +244,13 @@ class Campaign(Generic[T]):
 
         self._is_stopped = False
         self._earlier_stops = _stop_count
-        self._interruption: Optional[BaseException] = None
+        self._interruption: BaseException | None = None
         """The `SystemExit`, Ctrl-C or cancellation that has stopped the call."""
         self._is_accepted = False
         self._problem = ""
         """The kind of error that was last logged, while the process cannot campaign."""
 
-    def run(self, allow_transaction: bool) -> Optional[T]:
+    def run(self, allow_transaction: bool) -> T | None:
         if inspect.iscoroutinefunction(self._work):
             raise InvalidError("the work is a coroutine function: use AsyncClient")
         self._check_caller(allow_transaction)
@@ -264,7 +263,7 @@ class Campaign(Generic[T]):
                 self._core.close()
         return outcome.unwrap()
 
-    async def run_async(self, allow_transaction: bool) -> Optional[T]:
+    async def run_async(self, allow_transaction: bool) -> T | None:
         self._check_caller(allow_transaction)
         self._lock._may_renew_wait = _LoopProbe().has_responded
 
@@ -313,7 +312,7 @@ class Campaign(Generic[T]):
         self._interruption = self._interruption or interruption
         self._stop()
 
-    def _lead(self, kind: Type[TermBase], run_work: Callable[[Any], object]) -> Flow[Outcome[T]]:
+    def _lead(self, kind: type[TermBase], run_work: Callable[[Any], object]) -> Flow[Outcome[T]]:
         """Runs one term after another. Returns the outcome of the call."""
         pause = 0.0
         while (term := (yield from self._win(kind))) is not None:
@@ -359,7 +358,7 @@ class Campaign(Generic[T]):
 
     # Stage 1: win.
 
-    def _win(self, kind: Type[TermBase]) -> Flow[Optional[TermBase]]:
+    def _win(self, kind: type[TermBase]) -> Flow[TermBase | None]:
         """Waits for the lock. Returns `None` after a stop."""
         pause = PAUSE_MIN
         while not self._is_stopping():
@@ -380,7 +379,7 @@ class Campaign(Generic[T]):
             pause = min(pause * 2, BACKOFF_MAX)
         return None
 
-    def _acquire(self, kind: Type[TermBase]) -> Flow[TermBase]:
+    def _acquire(self, kind: type[TermBase]) -> Flow[TermBase]:
         # A wait gets no response while it is queued. So the first acquire does not wait, and its
         # response shows whether the server accepts the campaign.
         if not self._is_accepted:
@@ -393,7 +392,7 @@ class Campaign(Generic[T]):
 
         return (yield from acquire(self._lock, kind, LockClaim()))
 
-    def _report(self, error: Optional[TenureError]) -> None:
+    def _report(self, error: TenureError | None) -> None:
         """Logs when the process cannot campaign, when the reason changes, and when it can again."""
         problem = "" if error is None else failure_kind(error)
         previous, self._problem = self._problem, problem
@@ -488,7 +487,7 @@ class Campaign(Generic[T]):
     def _failure(self, error: Exception) -> Outcome[object]:
         """An error in the work's cleanup replaces a `SystemExit` or Ctrl-C, which must still end
         the call."""
-        cause: Optional[BaseException] = error
+        cause: BaseException | None = error
         for _ in range(CAUSES_MAX):
             cause = None if cause is None else cause.__context__
             if isinstance(cause, (SystemExit, KeyboardInterrupt)):
@@ -538,7 +537,7 @@ def _is_mistake(error: TenureError) -> bool:
     return isinstance(error, InvalidError)
 
 
-def _is_from_outage(error: BaseException, outer_error: Optional[BaseException]) -> bool:
+def _is_from_outage(error: BaseException, outer_error: BaseException | None) -> bool:
     """Whether an outage is among the errors that the traceback of `error` shows."""
     unchecked = [error]
     for _ in range(CAUSES_MAX):
@@ -551,7 +550,7 @@ def _is_from_outage(error: BaseException, outer_error: Optional[BaseException]) 
         cause = one.__cause__ if one.__suppress_context__ else one.__context__
         if cause is not None and cause is not outer_error:
             unchecked.append(cause)
-        if sys.version_info >= (3, 11) and isinstance(one, builtins.BaseExceptionGroup):
+        if isinstance(one, BaseExceptionGroup):
             unchecked += one.exceptions
     return False
 
@@ -563,7 +562,7 @@ def pause_after_outage(previous: float, lasted: float, ttl: float) -> float:
     return min(max(2 * previous, TERM_PAUSE_MIN), ttl)
 
 
-def _interruptible(flow: Flow[T], must_stop: Callable[[], bool]) -> Flow[T]:
+def _interruptible[T](flow: Flow[T], must_stop: Callable[[], bool]) -> Flow[T]:
     """Runs a flow, and raises `_Stopped` inside it once `must_stop` is true. A response that has
     arrived is still delivered."""
     try:
@@ -606,8 +605,8 @@ def _perform(action: Action, must_stop: Callable[[], bool]) -> Flow[object]:
 def _watch(
     term: TermBase,
     has_returned: threads.Signal,
-    on_stuck: Optional[Callable[[Any], object]],
-    fail_test: Optional[Callable[[str], object]],
+    on_stuck: Callable[[Any], object] | None,
+    fail_test: Callable[[str], object] | None,
 ) -> None:
     since_loss = since_stop = 0.0
     has_warned = False

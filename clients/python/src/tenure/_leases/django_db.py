@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
-from typing import Any, List, Optional
+from typing import Any
 
 from .._transport.errors import InvalidError
 
@@ -49,7 +49,7 @@ def refuse_enqueue(queue: str) -> None:
         )
 
 
-def open_transaction() -> Optional[str]:
+def open_transaction() -> str | None:
     """Returns the alias of a database with an open transaction, except that of a `TestCase`."""
     return next((one.alias for one in _connected() if _has_transaction(one)), None)
 
@@ -96,7 +96,7 @@ async def close_broken_async() -> None:
     await sync_to_async(close_broken)()
 
 
-def _connected() -> List[Any]:
+def _connected() -> list[Any]:
     if not uses_django():
         return []
     django = sys.modules["django"]

@@ -13,7 +13,7 @@ forked child, which holds none of its parent's locks.
 
 from __future__ import annotations
 
-from typing import Callable, List, Optional, Sequence
+from collections.abc import Callable, Sequence
 
 from .._transport.clock import now
 from .._transport.context import current_context, set_fences
@@ -40,7 +40,7 @@ class Fence:
 
         self.is_releasing = False
         self._is_released = False
-        self._release_refusal: Optional[str] = None
+        self._release_refusal: str | None = None
 
     def enter(self) -> None:
         """Fences the caller, and the tasks that it starts from now on."""
@@ -95,12 +95,12 @@ class Fence:
         )
 
 
-def _enclosing() -> List[Fence]:
+def _enclosing() -> list[Fence]:
     return [fence for fence in current_context().fences if fence.is_required]
 
 
 def send_fenced(
-    core: Core, named: Sequence[Json], send: Callable[[List[Json]], Flow[Json]]
+    core: Core, named: Sequence[Json], send: Callable[[list[Json]], Flow[Json]]
 ) -> Flow[Json]:
     """Calls `send` with the conditions for the enclosing locks, except for the `named` ones."""
     fences = [
@@ -130,7 +130,7 @@ def send_fenced(
         fences = required
 
 
-def _await_releases(fences: List[Fence], timeout: float) -> Flow[None]:
+def _await_releases(fences: list[Fence], timeout: float) -> Flow[None]:
     """The limit matters if a blocking call occupies the event loop that runs a release."""
     deadline = now() + timeout
     while any(fence.is_releasing for fence in fences) and now() < deadline:

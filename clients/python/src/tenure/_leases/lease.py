@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import os
 import random
-from typing import Callable, Optional, Sequence
+from collections.abc import Callable, Sequence
 
 from .._transport.clock import now
 from .._transport.context import PROCESS, LeaseOwner
@@ -37,7 +37,7 @@ MARGIN_MIN = 0.2
 CHECK_EVERY = 5.0
 
 # Gets the error if renewals keep failing, and `None` when one succeeds.
-RenewalHook = Callable[[Optional[TenureError]], None]
+RenewalHook = Callable[[TenureError | None], None]
 
 
 def is_late(sent: float, ttl: float) -> bool:
@@ -55,7 +55,7 @@ class Lease:
         self.label = label
         self._ttl = ttl
         self._sent = sent
-        self._end_reason: Optional[str] = None
+        self._end_reason: str | None = None
         self.owner = owner
         self.ends_with_handler = False
         """No block will end the lease, so its renewals stop when its handler ends."""
@@ -63,11 +63,11 @@ class Lease:
         """Its result is on its way, so it is renewed whatever becomes of its handler."""
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
-        self.on_end: Optional[Callable[[Renewable], object]] = None
+        self.on_end: Callable[[Renewable], object] | None = None
         """Called by `end`. It must take no mutex, because the garbage collector can end a lease."""
-        self.on_loss: Optional[Callable[[str], object]] = None
+        self.on_loss: Callable[[str], object] | None = None
         """Called with the reason when the lease is lost for good, by the thread that notices."""
-        self.may_renew: Optional[Callable[[], bool]] = None
+        self.may_renew: Callable[[], bool] | None = None
         """A renewal that is due waits until this returns true."""
         self.route = Route()
         self._pid = os.getpid()
@@ -86,7 +86,7 @@ class Lease:
         """Whether the lease belongs to the process that forked this one."""
         return os.getpid() != self._pid
 
-    def lost(self) -> Optional[str]:
+    def lost(self) -> str | None:
         """Returns why the lease is lost, or `None` while this process may act."""
         # Check for a fork before taking the mutex, which another thread may have held during the
         # fork.
@@ -173,7 +173,7 @@ class PendingLease(Lease):
     """Schedules the renewals of a session while the call that creates it is still open. It permits
     nothing, so it has no deadline."""
 
-    on_renewal: Optional[RenewalHook] = None
+    on_renewal: RenewalHook | None = None
     """A wait gets no response while it is queued, so only its renewals reveal an outage."""
 
     def left(self) -> float:
@@ -188,7 +188,7 @@ class PendingLease(Lease):
         if now() - self._sent > self._ttl * 0.6:
             self._report(error)
 
-    def _report(self, error: Optional[TenureError]) -> None:
+    def _report(self, error: TenureError | None) -> None:
         if self.on_renewal is not None and not self.has_ended():
             self.on_renewal(error)
 
@@ -204,7 +204,7 @@ def keep_renewed(
     path: str,
     body: Json,
     ttl: Callable[[Json], int],
-    then: Optional[Callable[[], Flow[None]]] = None,
+    then: Callable[[], Flow[None]] | None = None,
 ) -> Flow[None]:
     """Renews a lease until it ends. The tries are so short that three of them fit into the
     ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each

@@ -18,8 +18,9 @@ import os
 import secrets
 import sys
 import weakref
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Callable, Coroutine, Dict, List, Optional, Tuple, Type, TypeVar, Union
+from typing import Any
 
 from .._transport.clock import Duration, now
 from .._transport.context import add_lock_guard, current_context
@@ -76,13 +77,13 @@ class GrantBase(HasCore):
         self._allow_transaction = lock._allow_transaction
         self._released = False
         self._lease_owner = current_context().owner
-        self._claim: Optional[LockClaim] = None
+        self._claim: LockClaim | None = None
         """Set until the program releases the lock, or tries to."""
 
         self.name = lock.name
         self.token = int(response["token"])
         """The fencing token. Every later grant of this lock has a larger one."""
-        self.slots: List[int] = response["slots"]
+        self.slots: list[int] = response["slots"]
         """The indexes of the permits held, starting at 0."""
 
         self._holding = Holding(self.name, self.token)
@@ -144,21 +145,21 @@ class LockClaim:
     The reference is weak, because a grant that the program drops must release its lock."""
 
     def __init__(self) -> None:
-        self._grant: Callable[[], Optional[GrantBase]] = lambda: None
+        self._grant: Callable[[], GrantBase | None] = lambda: None
         add_lock_guard(self)
 
     def attach(self, grant: GrantBase) -> None:
         self._grant = weakref.ref(grant)
         grant._claim = self
 
-    def loss_check(self) -> Optional[Callable[[], bool]]:
+    def loss_check(self) -> Callable[[], bool] | None:
         grant = self._grant()
         if grant is None or grant._claim is None:
             return None
         return lambda: grant._has_ended() and not grant._released
 
 
-def wait_lost(held: GrantBase, timeout: Optional[Duration] = None) -> Flow[bool]:
+def wait_lost(held: GrantBase, timeout: Duration | None = None) -> Flow[bool]:
     """Waits until `lost` is true, for at most `timeout` seconds. Returns `lost`."""
     deadline = math.inf if timeout is None else now() + seconds_of(timeout, "timeout")
     while not held.lost:
@@ -228,7 +229,7 @@ def begin_release(held: GrantBase) -> bool:
     return False
 
 
-def release_call(held: GrantBase) -> Tuple[str, Json]:
+def release_call(held: GrantBase) -> tuple[str, Json]:
     """Returns the path and the body of the call that releases the lock."""
     session = held._session
     body = {"name": held.name, "token": held.token, "session": session.id, **held._owner}
@@ -250,7 +251,7 @@ def leave(held: GrantBase, failed: bool) -> Flow[None]:
     from the release."""
     try:
         yield from release(held)
-    except (UnavailableError, UnknownError):
+    except UnavailableError, UnknownError:
         pass  # The block's work is done, and the release is retried in the background.
     except TenureError:
         if not failed:
@@ -271,9 +272,6 @@ class AsyncGrant(GrantBase):
     wait_lost = awaiting(wait_lost)
 
 
-H = TypeVar("H", bound=GrantBase)
-
-
 class LockBase(Redirectable):
     """A lock, whether or not it is held."""
 
@@ -283,9 +281,9 @@ class LockBase(Redirectable):
         name: str,
         body: Json,
         *,
-        ttl: Optional[Duration] = None,
+        ttl: Duration | None = None,
         wait: Duration = 0,
-        session: Optional[SessionBase] = None,
+        session: SessionBase | None = None,
         call: str = "lock",
         allow_transaction: bool = False,
     ) -> None:
@@ -300,15 +298,15 @@ class LockBase(Redirectable):
         self._call = call
         self.name = name
         self._allow_transaction = allow_transaction
-        self._on_wait_renewal: Optional[RenewalHook] = None
-        self._may_renew_wait: Optional[Callable[[], bool]] = None
+        self._on_wait_renewal: RenewalHook | None = None
+        self._may_renew_wait: Callable[[], bool] | None = None
 
         # The grant of a plain `__enter__()` call, by process id. Each process may have only one,
         # because a plain `__exit__()` call could not choose between two.
-        self._entered: Dict[int, GrantBase] = {}
+        self._entered: dict[int, GrantBase] = {}
         # The results of `acquire()`. Programs may drop them, as with `threading.Lock`, and still
         # hold the lock for as long as this object exists.
-        self._acquired: Dict[GrantBase, Caller] = {}
+        self._acquired: dict[GrantBase, Caller] = {}
 
         self._ttl = TTL if ttl is None else seconds_of(ttl, "ttl")
         milliseconds(self._ttl, "ttl")  # Raises now if the ttl is invalid.
@@ -319,7 +317,7 @@ class LockBase(Redirectable):
         elif wait:
             self._body["wait_ms"] = milliseconds(wait, "wait")
 
-    def _keep(self, held: H, caller: Caller) -> H:
+    def _keep[H: GrantBase](self, held: H, caller: Caller) -> H:
         for one in self._acquired.copy():
             if one._released:
                 self._acquired.pop(one, None)
@@ -337,7 +335,7 @@ class LockBase(Redirectable):
             "generator. To release it elsewhere, use `held = lock.acquire()` and `held.release()`"
         )
 
-    def _enter(self, kind: Type[H], block: Optional[Block]) -> Flow[H]:
+    def _enter[H: GrantBase](self, kind: type[H], block: Block | None) -> Flow[H]:
         """Acquires the lock, and leaves the grant where the matching exit will find it."""
         held = yield from acquire(self, kind, LockClaim())
         if block is not None:
@@ -355,7 +353,7 @@ class LockBase(Redirectable):
         held._fence.enter()
         return held
 
-    def _exit(self, held: Optional[GrantBase], failed: bool) -> Flow[None]:
+    def _exit(self, held: GrantBase | None, failed: bool) -> Flow[None]:
         held = held or self._entered.pop(os.getpid(), None)
         if held is None:
             raise InvalidError(f"`{self.name}` is not held by this block")
@@ -365,7 +363,7 @@ class LockBase(Redirectable):
         yield from leave(held, failed)
 
 
-def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
+def acquire[H: GrantBase](lock: LockBase, kind: type[H], claim: LockClaim) -> Flow[H]:
     current_context().check_new_lease()
     if not lock._allow_transaction:
         refuse_transaction(lock._call, lock.name, STALE_READ)
@@ -381,7 +379,7 @@ def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
     return held
 
 
-def _acquire(lock: LockBase, kind: Type[H]) -> Flow[H]:
+def _acquire[H: GrantBase](lock: LockBase, kind: type[H]) -> Flow[H]:
     # Each acquire is its own owner, so two parts of a program can share a session and still exclude
     # each other.
     owner = {"owner_id": f"{process()}/{secrets.token_hex(4)}"}
@@ -471,7 +469,7 @@ class Lock(LockBase):
         block = Block.claim(self, sys._getframe(1))
         return self._core.run(self._enter(Grant, block), self._call)
 
-    def _leave(self, held: Optional[GrantBase], failed: bool) -> None:
+    def _leave(self, held: GrantBase | None, failed: bool) -> None:
         self._core.run(self._exit(held, failed))
 
     __exit__ = BlockExit(_leave)
@@ -484,7 +482,7 @@ class AsyncLock(LockBase):
         """Acquires the lock without a block. It is held until `release()`, or until the program has
         dropped both this object and the result. If the program ends first, others wait for the
         ttl. Only a block fences writes by itself, so pass the result as their `lock`."""
-        # Identify the caller now, because `asyncio.wait_for` may run the coroutine in a new task.
+        # Identify the caller now, because `asyncio.gather` may run the coroutine in a new task.
         return self._acquire(Caller(), LockClaim())
 
     async def _acquire(self, caller: Caller, claim: LockClaim) -> AsyncGrant:
@@ -500,13 +498,13 @@ class AsyncLock(LockBase):
         block = Block.claim(self, sys._getframe(1))
         return self._core.run_async(self._enter(AsyncGrant, block), self._call)
 
-    async def _leave(self, held: Optional[GrantBase], failed: bool) -> None:
+    async def _leave(self, held: GrantBase | None, failed: bool) -> None:
         await self._core.run_async(self._exit(held, failed))
 
     __aexit__ = BlockExit(_leave)
 
 
-def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority: int) -> Json:
+def lock_body(shared: bool, permits: int | None, of: int | None, priority: int) -> Json:
     """Validates the options of a lock, and returns them as request fields."""
     body: Json = {"priority": priority}
     if permits is not None or of is not None:
@@ -520,7 +518,7 @@ def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority:
     return body
 
 
-def campaign_body(value: Union[str, bytes], priority: int, lock_delay: Duration = 0) -> Json:
+def campaign_body(value: str | bytes, priority: int, lock_delay: Duration = 0) -> Json:
     """The request fields of a candidate. `campaign` makes the dashboard show an election."""
     body = {**payload("value", value), "priority": priority, "campaign": True}
     if lock_delay:
@@ -542,7 +540,7 @@ class Leader:
         return self.value.decode()
 
 
-def get_leader(on: HasCore, name: str) -> Flow[Optional[Leader]]:
+def get_leader(on: HasCore, name: str) -> Flow[Leader | None]:
     """Returns the current leader of `name`, or `None`."""
     return leader_in((yield from on._core.read("/v1/locks:get", leader_query(name))))
 
@@ -552,7 +550,7 @@ def leader_query(name: str) -> Json:
     return {"name": name, "waiters_limit": 1, "events_limit": 0}
 
 
-def leader_in(response: Json) -> Optional[Leader]:
+def leader_in(response: Json) -> Leader | None:
     for holder in response["lock"]["holders"]:
         # A depth of 0 means that the holder's session has ended, but the lock delay has not.
         if holder["depth"]:

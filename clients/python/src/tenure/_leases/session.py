@@ -21,8 +21,9 @@ import os
 import secrets
 import socket
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Callable, Optional, Set, Tuple, Type, TypeVar
+from typing import Any
 
 from .._transport.clock import Duration, now
 from .._transport.context import current_context
@@ -83,8 +84,8 @@ class SessionBase(HasCore):
     def __init__(self, core: Core, id: int, token: int, lease: Lease) -> None:
         self._core = core
         self._lease = lease
-        self._holdings: Set[Holding] = set()
-        self._acquires: Set[object] = set()
+        self._holdings: set[Holding] = set()
+        self._acquires: set[object] = set()
         """A token for each open acquire, which may be about to return a grant."""
         self._has_keys = False
         """The program has bound keys to the session, which it holds until it ends the session."""
@@ -122,10 +123,7 @@ class SessionBase(HasCore):
         return f"<{type(self).__name__} {self.id}{' lost' if self.lost else ''}>"
 
 
-S = TypeVar("S", bound=SessionBase)
-
-
-def _notice_loss(holdings: Set[Holding], reason: str) -> None:
+def _notice_loss(holdings: set[Holding], reason: str) -> None:
     for holding in holdings.copy():
         holding.notice_loss(reason)
 
@@ -140,7 +138,7 @@ def _process_name(pid: int) -> str:
     return f"{socket.gethostname()}/{pid}"
 
 
-def start(core: Core, kind: Type[S], ttl: Duration, name: str = "") -> Flow[S]:
+def start[S: SessionBase](core: Core, kind: type[S], ttl: Duration, name: str = "") -> Flow[S]:
     """Creates a session, and starts renewing it."""
     current_context().check_new_lease()
 
@@ -172,9 +170,9 @@ def start_with_lock(
     acquire: Json,
     ttl: float,
     wait: float,
-    on_renewal: Optional[RenewalHook] = None,
-    may_renew: Optional[Callable[[], bool]] = None,
-) -> Flow[Tuple[SessionBase, Json]]:
+    on_renewal: RenewalHook | None = None,
+    may_renew: Callable[[], bool] | None = None,
+) -> Flow[tuple[SessionBase, Json]]:
     """Creates a session and acquires a lock under it, in one call. Returns the session and the
     grant. If the lock is refused, no session remains. The two hooks apply only to the wait."""
     id = _new_id()
@@ -272,7 +270,7 @@ def _undo(core: Core, id: int, error: BaseException, waits: bool = False) -> Non
         core.background.finish(f"the end of session {id}", end_twice)
 
 
-def _keep(session: S) -> S:
+def _keep[S: SessionBase](session: S) -> S:
     """Starts renewing a new session."""
     core = session._core
     lease = session._lease
@@ -296,7 +294,7 @@ def _renewed(lease: Lease, response: Json) -> int:
     return int(renewal["ttl_ms"])
 
 
-def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -> Flow[None]:
+def _check_holdings(core: Core, id: int, lease: Lease, holdings: set[Holding]) -> Flow[None]:
     """Detects locks that were taken away, which a renewal does not report."""
     # A lock that is acquired during the call may be missing from the response.
     expected = list(holdings)

@@ -18,7 +18,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 import re
-from typing import Any, Callable, List, Optional, Sequence, Type, Union
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from .._transport.core import Json, read_payload
 from .._transport.errors import FailedError, InvalidError, Reject, describe, message_of
@@ -37,7 +38,7 @@ from .foreign_errors import (
 from .results import headers_of
 
 Predicate = Callable[[Any], object]
-FailsWith = Union[Type[Exception], Sequence[Type[Exception]], Predicate, None]
+FailsWith = type[Exception] | Sequence[type[Exception]] | Predicate | None
 
 NAME_BYTES_MAX = 100
 MESSAGE_BYTES_MAX = 500
@@ -97,7 +98,7 @@ def accepts(predicate: Predicate, error: BaseException) -> bool:
         return False
 
 
-def find_doubt(error: BaseException, began: float, outer: Optional[BaseException]) -> Optional[str]:
+def find_doubt(error: BaseException, began: float, outer: BaseException | None) -> str | None:
     """Returns why an error cannot prove the outcome of its work, if there is a reason. `began` and
     `outer` are as in `releases_key`."""
     with contextlib.suppress(Exception):  # A property may raise anything.
@@ -111,8 +112,8 @@ def find_doubt(error: BaseException, began: float, outer: Optional[BaseException
 
 
 def find_doubt_in_repeat(
-    error: BaseException, outer: Optional[BaseException], fails_with: Predicate
-) -> Optional[str]:
+    error: BaseException, outer: BaseException | None, fails_with: Predicate
+) -> str | None:
     """Returns why a declared error cannot prove that an attempt with an unknown outcome has failed
     too, if there is a reason."""
     with contextlib.suppress(Exception):  # A property may raise anything.
@@ -145,7 +146,7 @@ def unproven_hint(error: BaseException) -> str:
     return ""
 
 
-def _linked_errors(error: BaseException, outer: Optional[BaseException]) -> List[BaseException]:
+def _linked_errors(error: BaseException, outer: BaseException | None) -> list[BaseException]:
     """Returns the error, and all errors that it refers to in any way, except through `outer`."""
     found = [error]
     seen = {id(error), id(outer)}
@@ -162,7 +163,7 @@ def _linked_errors(error: BaseException, outer: Optional[BaseException]) -> List
     return found
 
 
-def encode_failure(error: Union[BaseException, str], kind: str = "", code: str = "") -> Json:
+def encode_failure(error: BaseException | str, kind: str = "", code: str = "") -> Json:
     """Returns the stored form of a failure. `kind` and `code` override those of the error."""
     if isinstance(error, Reject):
         wrapped = errors_among([error.__cause__, *error.args])

@@ -24,25 +24,15 @@ import re
 import socket
 import sys
 import traceback
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import (
     Any,
-    Callable,
-    Dict,
-    FrozenSet,
-    Iterable,
-    Iterator,
-    List,
-    Optional,
-    Set,
-    TypeVar,
     cast,
 )
 
 from .._transport.clock import now
 from .._transport.errors import InvalidError, RetryableError, TenureError, describe
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 # Errors can form cycles. After this many, the outcome is unknown.
 CAUSES_MAX = 1000
@@ -149,7 +139,7 @@ def retryable_if_refused() -> _RefusalBlock:
 class _RefusalBlock(contextlib.ContextDecorator):
     """Not a `contextmanager`, which would replace an error that is a frozen dataclass."""
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidError(
                 "retryable_if_refused cannot decorate a generator: use a `with` block inside it"
@@ -173,7 +163,7 @@ class _RefusalBlock(contextlib.ContextDecorator):
         self._began = now()
         self._outer = sys.exc_info()[1]
 
-    def __exit__(self, kind: Any, error: Optional[BaseException], traceback: object) -> None:
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: object) -> None:
         if error is None or issubclass(kind, RetryableError) or not issubclass(kind, Exception):
             return
 
@@ -186,7 +176,7 @@ class _RefusalBlock(contextlib.ContextDecorator):
             raise marker from error
 
 
-def releases_key(error: BaseException, began: float, outer: Optional[BaseException]) -> bool:
+def releases_key(error: BaseException, began: float, outer: BaseException | None) -> bool:
     """Whether the work that started at `began` has reported that it did nothing. The error is
     marked, because it proves nothing about the work of an enclosing `once`.
 
@@ -206,10 +196,10 @@ def ended_other_work(error: BaseException, began: float) -> bool:
 
 
 def _shows_nothing_done(
-    error: BaseException, began: float, outer: Optional[BaseException], needs_marker: bool
+    error: BaseException, began: float, outer: BaseException | None, needs_marker: bool
 ) -> bool:
     pending = [(error, False)]
-    checked_clients: Set[str] = set()
+    checked_clients: set[str] = set()
     for _ in range(CAUSES_MAX):
         if not pending:
             return True
@@ -299,7 +289,7 @@ def _refuses_mail(error: Any) -> bool:
     return isinstance(error, kinds)
 
 
-def _hidden_by_quit(error: BaseException) -> Optional[BaseException]:
+def _hidden_by_quit(error: BaseException) -> BaseException | None:
     """The error of a `with SMTP()` block, if a failed QUIT has replaced it. The context alone could
     also be an older error, which was being handled while the block sent its mail."""
     for frame, _ in traceback.walk_tb(error.__traceback__):
@@ -341,14 +331,14 @@ def _counts_earlier_tries(error: BaseException) -> bool:
     return has_tries or any(retries)
 
 
-def _http_clients(error: BaseException) -> FrozenSet[str]:
+def _http_clients(error: BaseException) -> frozenset[str]:
     """The HTTP clients that define the error's class, or that it has passed through."""
     packages = {name.partition(".")[0] for name in class_names(type(error))}
     packages.update(_package_of(frame) for frame, _ in traceback.walk_tb(error.__traceback__))
     return _HTTP_CLIENTS & packages
 
 
-def _is_first_request(error: BaseException, client: str) -> Optional[bool]:
+def _is_first_request(error: BaseException, client: str) -> bool | None:
     """Whether the error is about the first request of a call, or `None` if nothing shows that."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     frames = [frame for frame in frames if _package_of(frame) == client]
@@ -392,7 +382,7 @@ def _was_refused(earlier: Any) -> bool:
     return _is_connect_error(field_of(earlier.error, "original_error") or earlier.error)
 
 
-def _aiohttp_methods(error: BaseException, frames: List[FrameType]) -> Set[str]:
+def _aiohttp_methods(error: BaseException, frames: list[FrameType]) -> set[str]:
     methods = [frame.f_locals.get("method") for frame in frames]
     methods.append(field_of(field_of(error, "request_info"), "method"))
     return {method.upper() for method in methods if isinstance(method, str)}
@@ -403,7 +393,7 @@ def _redirect_history(error: BaseException) -> object:
     return field_of(error if response is None else response, "history")
 
 
-def _locals_of_class(frames: List[FrameType], name: str) -> List[Any]:
+def _locals_of_class(frames: list[FrameType], name: str) -> list[Any]:
     """Finds objects by their public class, so the names of the variables do not matter."""
     values = {id(value): value for frame in frames for value in frame.f_locals.values()}
     return [value for value in values.values() if name in class_names(type(value))]
@@ -416,7 +406,7 @@ def _package_of(frame: FrameType) -> str:
 # Errors that cannot be a declared failure: see `failures.py`.
 
 
-def doubt_about_class(kind: type) -> Optional[str]:
+def doubt_about_class(kind: type) -> str | None:
     if issubclass(kind, TenureError):
         return "an error of Tenure"
     if not issubclass(kind, Exception):
@@ -429,7 +419,7 @@ def doubt_about_class(kind: type) -> Optional[str]:
     return None
 
 
-def doubt_about_fields(error: BaseException) -> Optional[str]:
+def doubt_about_fields(error: BaseException) -> str | None:
     if isinstance(error, OSError) and error.errno in _NETWORK_ERRNOS:
         return "a failed connection"
 
@@ -485,7 +475,7 @@ def code_of(error: BaseException) -> str:
     return ""
 
 
-def http_statuses(error: BaseException) -> List[int]:
+def http_statuses(error: BaseException) -> list[int]:
     """Returns each field of the error or its response that looks like an HTTP status."""
     if any(".SMTP" in name for name in class_names(type(error))):
         return []
@@ -501,7 +491,7 @@ def http_statuses(error: BaseException) -> List[int]:
     return [value for value in values if _is_between(value, 100, 599)]
 
 
-def possible_statuses(error: BaseException) -> List[int]:
+def possible_statuses(error: BaseException) -> list[int]:
     """Like `http_statuses`, but also guesses from the names of fields."""
     statuses = http_statuses(error)
     for holder in (field_of(error, "response"), error):
@@ -514,7 +504,7 @@ def possible_statuses(error: BaseException) -> List[int]:
     return statuses
 
 
-def _status_fields(holder: object) -> Dict[str, Any]:
+def _status_fields(holder: object) -> dict[str, Any]:
     """Reads no other field, because a property of a response may download its body."""
     names = [name for name in dir(holder) if "status" in name.lower() or name == "code"]
     return {name: field_of(holder, name) for name in names}
@@ -551,16 +541,16 @@ def with_causes(error: BaseException, contexts: bool = True) -> Iterator[BaseExc
             pending += errors_among([cause, *one.args])
 
 
-def errors_among(values: Iterable[Any]) -> List[BaseException]:
+def errors_among(values: Iterable[Any]) -> list[BaseException]:
     """Returns the errors among the values, including those in a list, as in a group."""
-    flat: List[Any] = []
+    flat: list[Any] = []
     for value in values:
         flat += value if type(value) in (list, tuple) else [value]
     # `isinstance` would evaluate lazy objects, such as Django's `request.user`.
     return [value for value in flat if issubclass(type(value), BaseException)]
 
 
-def class_names(kind: type) -> List[str]:
+def class_names(kind: type) -> list[str]:
     """Returns `package.Class` for a class and its bases."""
     return [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__]
 

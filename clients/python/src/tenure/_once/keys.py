@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import numbers
 import re
-from typing import Any, Mapping, Optional, Union
+from collections.abc import Mapping
+from typing import Any
 from uuid import UUID
 
 from .._transport.clock import Duration
@@ -20,8 +21,8 @@ from .._transport.core import Json
 from .._transport.durations import retention_ms
 from .._transport.errors import InvalidError
 
-Id = Union[str, int, UUID]
-Key = Union[Id, Mapping[str, Id]]
+Id = str | int | UUID
+Key = Id | Mapping[str, Id]
 
 _LETTER = r"[0-9A-Za-z\x80-\U0010ffff]"
 _GAP = r"[^0-9A-Za-z\x80-\U0010ffff]"
@@ -90,7 +91,7 @@ def check_scope(scope: object, spelling: str = "scope={}") -> None:
     )
 
 
-def key_fields(key: Optional[Id], retention: Optional[Duration]) -> Json:
+def key_fields(key: Id | None, retention: Duration | None) -> Json:
     """Returns the idempotency key of a job or a reservation as request fields."""
     fields: Json = {} if key is None else {"key": id_text(key)}
     if retention is not None:

@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 import json
 from collections import OrderedDict
-from typing import Any, Dict, List, Optional, Tuple
+from typing import Any
 
 from .._transport.core import Json, payload, read_payload
 from .._transport.errors import InvalidError, describe
@@ -23,7 +23,7 @@ JSON, BYTES = "application/json", "application/octet-stream"
 NO_VALUE: Json = {"headers": [{"name": "Tenure-Value", "value": "none"}]}
 
 
-def encode(value: object) -> Tuple[Json, Optional[str]]:
+def encode(value: object) -> tuple[Json, str | None]:
     """Encodes a result for the API. If the value cannot be stored, also returns the reason."""
     try:
         body, content_type = _serialize(value)
@@ -35,7 +35,7 @@ def encode(value: object) -> Tuple[Json, Optional[str]]:
     return {**payload("body", body), "headers": headers}, None
 
 
-def encode_exactly(value: object) -> Tuple[Json, Optional[str]]:
+def encode_exactly(value: object) -> tuple[Json, str | None]:
     """Like `encode`, but only for a value that comes back with the same types. A plain tuple and
     an `OrderedDict` also pass, because a list and a dict are read in the same way."""
     try:
@@ -62,7 +62,7 @@ def _check_types(value: object) -> None:
         raise TypeError(f"JSON cannot hold the type {type(value).__name__}")
 
 
-def headers_of(result: Json) -> Dict[str, str]:
+def headers_of(result: Json) -> dict[str, str]:
     return {header["name"].lower(): header["value"] for header in result["headers"]}
 
 
@@ -87,7 +87,7 @@ def decode(result: Json) -> Any:
         return body
 
 
-def _serialize(value: object) -> Tuple[bytes, Optional[str]]:
+def _serialize(value: object) -> tuple[bytes, str | None]:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), BYTES
     if isinstance(value, str):
@@ -117,7 +117,7 @@ def json_or_text(text: str) -> Any:
     try:
         # `int` refuses `NaN` and `Infinity`, which only Python takes for JSON.
         return json.loads(text, parse_constant=int)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 
@@ -139,7 +139,7 @@ def _number(text: str) -> float:
     return int(text[:-2]) if text.endswith(".0") else float(text)
 
 
-def _check_names(pairs: List[Tuple[str, Any]]) -> Dict[str, Any]:
+def _check_names(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         raise ValueError("two keys of a dict are the same as text")

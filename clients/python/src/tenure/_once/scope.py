@@ -9,7 +9,8 @@ until the work has returned, or the handler's attempt is reported. New steps sta
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Callable, Iterator, List, Optional, Protocol
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Protocol
 
 from .._transport.context import BegunWork, Binding, RunningWork, current_context
 from .._transport.core import Json
@@ -51,18 +52,16 @@ class EnclosingJob(Protocol):
 class WorkScope(RunningWork):
     """A handler, or the work of a step or of `once`."""
 
-    def __init__(
-        self, parent: Optional[WorkScope] = None, job: Optional[EnclosingJob] = None
-    ) -> None:
+    def __init__(self, parent: WorkScope | None = None, job: EnclosingJob | None = None) -> None:
         self._parent = parent
-        self._job: Optional[EnclosingJob] = job if parent is None else parent._job
+        self._job: EnclosingJob | None = job if parent is None else parent._job
         self.is_protected = False
         """No other process can begin this work, so the local end of a lease does not stop it."""
         self.is_over = False
         """The work has returned, or the handler's attempt is reported."""
-        self.error: Optional[Exception] = None
+        self.error: Exception | None = None
         """The error of a step that has ended this scope."""
-        self.begun: Optional[BegunWork] = None
+        self.begun: BegunWork | None = None
         """Set while the program's function runs."""
 
     def current(self) -> Binding:
@@ -70,12 +69,12 @@ class WorkScope(RunningWork):
 
     def enclosing(self) -> Iterator[WorkScope]:
         """Yields this scope, and then the scopes around it."""
-        scope: Optional[WorkScope] = self
+        scope: WorkScope | None = self
         while scope is not None:
             yield scope
             scope = scope._parent
 
-    def running_job(self) -> Optional[EnclosingJob]:
+    def running_job(self) -> EnclosingJob | None:
         """The job that this scope belongs to, unless its handler has ended."""
         job = self._job
         return job if job is not None and job.is_running() else None
@@ -108,7 +107,7 @@ class WorkScope(RunningWork):
         if self.error is not None:
             raise AttemptEnded(describe(self.error)) from self.error
 
-    def begun_work(self) -> List[BegunWork]:
+    def begun_work(self) -> list[BegunWork]:
         return [begun for scope in self.enclosing() if (begun := scope.begun)]
 
     def with_parent_job(self, path: str, body: Json) -> Json:

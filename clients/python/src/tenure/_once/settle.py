@@ -10,8 +10,8 @@ run, and the same function is asked before the work starts: see `begin_or_settle
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Awaitable, Callable, Mapping, Union
 
 from .._transport.core import Core, Json
 from .._transport.errors import (
@@ -70,7 +70,7 @@ class Failed:
     """A decision of `settle`: the work has failed for good, and every caller gets `FailedError`.
     `error` is an exception or a message. For a request, use `Done` with a status instead."""
 
-    error: Union[BaseException, str]
+    error: BaseException | str
     type: str = ""
     """By default, the class name of the exception."""
     code: str = ""
@@ -89,8 +89,8 @@ class Undecided:
     """A decision of `settle`: the outcome stays unknown, and the next call asks again."""
 
 
-Decision = Union[Done, Failed, NotDone, Undecided]
-SettleResult = Union[Decision, Awaitable[Decision]]
+Decision = Done | Failed | NotDone | Undecided
+SettleResult = Decision | Awaitable[Decision]
 
 
 def unknown_attempt_of(key: str, record: Json) -> UnknownAttempt:
@@ -157,7 +157,7 @@ class Settler:
 
             body = {**name, "attempt": token, **decision}
             yield from core.change("/v1/idempotency:reconcile", body)
-        except (ConflictError, FencedError, NotFoundError, InFlightError):
+        except ConflictError, FencedError, NotFoundError, InFlightError:
             pass  # Someone else has decided.
         except TenureError as error:
             log.warning("the outcome of %s could not be settled: %s", self.label, error)

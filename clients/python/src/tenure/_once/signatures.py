@@ -7,18 +7,13 @@ can store any value. An overload for tuples would also match work that returns `
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import (
-    TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
-    Coroutine,
     Literal,
-    Optional,
     Protocol,
     TypedDict,
-    TypeVar,
-    Union,
+    Unpack,
     overload,
 )
 
@@ -28,19 +23,14 @@ from .keys import Key
 from .settle import SettleResult, UnknownAttempt
 from .work import Attempt, Once
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-T = TypeVar("T")
-
 
 class OnceOptions(TypedDict, total=False):
     fails_with: FailsWith
     fingerprint: object
     ttl: Duration
     wait: Duration
-    settle: Optional[Callable[[UnknownAttempt], SettleResult]]
-    retention: Optional[Duration]
+    settle: Callable[[UnknownAttempt], SettleResult] | None
+    retention: Duration | None
     allow_transaction: bool
 
 
@@ -48,7 +38,7 @@ class BlockingOnce(Protocol):
     """The type of `Client.once` and `tenure.once`."""
 
     @overload
-    def __call__(
+    def __call__[T](
         self,
         key: Key,
         work: Callable[[Attempt], T],
@@ -59,7 +49,7 @@ class BlockingOnce(Protocol):
     ) -> Once[T]: ...
 
     @overload
-    def __call__(
+    def __call__[T](
         self,
         key: Key,
         work: Callable[[Attempt], T],
@@ -67,7 +57,7 @@ class BlockingOnce(Protocol):
         scope: str,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
-    ) -> Once[Optional[T]]: ...
+    ) -> Once[T | None]: ...
 
 
 class AwaitingOnce(Protocol):
@@ -77,7 +67,7 @@ class AwaitingOnce(Protocol):
     """
 
     @overload
-    def __call__(
+    def __call__[T](
         self,
         key: Key,
         work: Callable[[Attempt], Awaitable[T]],
@@ -88,7 +78,7 @@ class AwaitingOnce(Protocol):
     ) -> Coroutine[Any, Any, Once[T]]: ...
 
     @overload
-    def __call__(
+    def __call__[T](
         self,
         key: Key,
         work: Callable[[Attempt], Awaitable[T]],
@@ -96,13 +86,13 @@ class AwaitingOnce(Protocol):
         scope: str,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[Optional[T]]]: ...
+    ) -> Coroutine[Any, Any, Once[T | None]]: ...
 
     @overload
-    def __call__(
+    def __call__[T](
         self,
         key: Key,
-        work: Callable[[Attempt], Union[Awaitable[T], T]],
+        work: Callable[[Attempt], Awaitable[T] | T],
         *,
         scope: str,
         on_unknown: Literal["ask", "retry"] = ...,
@@ -110,12 +100,12 @@ class AwaitingOnce(Protocol):
     ) -> Coroutine[Any, Any, Once[T]]: ...
 
     @overload
-    def __call__(
+    def __call__[T](
         self,
         key: Key,
-        work: Callable[[Attempt], Union[Awaitable[T], T]],
+        work: Callable[[Attempt], Awaitable[T] | T],
         *,
         scope: str,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[Optional[T]]]: ...
+    ) -> Coroutine[Any, Any, Once[T | None]]: ...

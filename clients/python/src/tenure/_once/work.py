@@ -12,13 +12,15 @@ idempotency keys, send it `Attempt.effect_key`.
 
 from __future__ import annotations
 
+import annotationlib
 import asyncio
 import contextlib
 import inspect
 import json
 import logging
 import sys
-from typing import TYPE_CHECKING, Any, Callable, Generic, Literal, Optional, TypeVar, Union
+from collections.abc import Callable
+from typing import Any, Literal
 
 from .._leases.django_db import refuse_transaction
 from .._leases.lease import WorkLease, is_late, keep_renewed, revive
@@ -64,14 +66,6 @@ from .results import decode, encode, fingerprint_of
 from .scope import WorkScope, current_work
 from .settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # The default keeps a plain `tenure.Once` valid in annotations.
-    T_co = typing_extensions.TypeVar("T_co", covariant=True, default=Any)
-else:
-    T_co = TypeVar("T_co", covariant=True)
-
 log = logging.getLogger("tenure")
 
 UNDECIDED_RETRY_AFTER_MS = 5000
@@ -81,7 +75,7 @@ ONCE_WAIT_MAX = 1800.0
 _HEARTBEAT = "/v1/idempotency:heartbeat"
 
 
-class Once(Generic[T_co]):
+class Once[T = Any]:
     """The outcome of `once`."""
 
     def __init__(
@@ -90,9 +84,9 @@ class Once(Generic[T_co]):
         *,
         ran: bool = False,
         unconfirmed: bool = False,
-        missing: Optional[RefusedError] = None,
+        missing: RefusedError | None = None,
     ) -> None:
-        self._result: T_co = result
+        self._result: T = result
         self._missing = missing
         self.ran = ran
         """True if this call ran the work."""
@@ -101,7 +95,7 @@ class Once(Generic[T_co]):
         The result is then `None`."""
 
     @property
-    def result(self) -> T_co:
+    def result(self) -> T:
         """What the work returned, in this call or in an earlier one. Raises `NotRetainedError` if
         an earlier call could not store it."""
         if self._missing is not None:
@@ -137,7 +131,7 @@ class Attempt:
 
         self._is_after_unknown: bool = granted.get("after_unknown", False)
         """An earlier attempt may have succeeded."""
-        self._since_restore: Optional[float] = None
+        self._since_restore: float | None = None
         """Seconds since a restore that may have lost an earlier attempt."""
         if granted.get("may_have_run"):
             self._since_restore = int(granted["since_restore_ms"]) / 1000
@@ -172,7 +166,7 @@ class Work:
         self,
         body: Json,
         function: Callable[[Attempt], object],
-        settle: Optional[Callable[[UnknownAttempt], SettleResult]],
+        settle: Callable[[UnknownAttempt], SettleResult] | None,
         fails_with: FailsWith,
     ) -> None:
         _check_function(function)
@@ -186,7 +180,7 @@ class Work:
         self.scope = WorkScope(current_work())
         self.has_begun = False
         """This distinguishes the errors of the work from those of its record."""
-        self._task: Optional[asyncio.Task[Any]] = None
+        self._task: asyncio.Task[Any] | None = None
         """The task that is awaiting the function."""
         self._is_cancelled = False
 
@@ -195,18 +189,18 @@ class Work:
 
     def call(self, attempt: Attempt) -> Flow[object]:
         """Calls the function. If `cancel` stops it, the calling task continues with `LostError`."""
-        self._task = asyncio.current_task() if asyncio._get_running_loop() else None
+        task = self._task = asyncio.current_task() if asyncio._get_running_loop() else None
         try:
             return (yield Do(lambda: self.function(attempt)))
         except asyncio.CancelledError as error:
-            if not self._is_cancelled or count_cancellations(self._task) > 1:
+            if task is None or not self._is_cancelled or task.cancelling() > 1:
                 raise
             raise LostError(
                 f"`{self.name or self.key}` is lost: its job was not renewed"
             ) from error
         finally:
-            if self._is_cancelled:
-                getattr(self._task, "uncancel", lambda: 0)()
+            if task is not None and self._is_cancelled:
+                task.uncancel()
             self._task = None
 
     def cancel(self) -> bool:
@@ -214,13 +208,13 @@ class Work:
         task = self._task
         if self._is_cancelled or task is None or task.get_loop() is not asyncio.get_running_loop():
             return False
-        if count_cancellations(task):
+        if task.cancelling():
             return False
 
         self._is_cancelled = task.cancel()
         return self._is_cancelled
 
-    def settler(self, core: Core) -> Optional[Settler]:
+    def settler(self, core: Core) -> Settler | None:
         settle = self.settle
         if settle is None:
             return None
@@ -253,7 +247,7 @@ class Work:
     def end_attempt(self, error: BaseException) -> None:
         """Called as soon as it is clear that no outcome will be stored."""
 
-    def log_undeclared(self, error: BaseException, doubt: Optional[str]) -> None:
+    def log_undeclared(self, error: BaseException, doubt: str | None) -> None:
         """The caller of `once` gets the error itself, so it needs no explanation."""
 
     def warn_of_repeat(self, error_type: str, doubt: str) -> None:
@@ -292,15 +286,10 @@ class WorkSpan(Span):
             attributes["tenure.step.name"] = work.name
         super().__init__(f"step {work.name}" if work.name else "once", attributes)
 
-    def end(self, error: Optional[BaseException] = None) -> None:
+    def end(self, error: BaseException | None = None) -> None:
         causes = () if error is None else with_causes(error, contexts=False)
         is_snooze = any(issubclass(type(cause), Snooze) for cause in causes)
         super().end(None if is_snooze else error)
-
-
-def count_cancellations(task: Optional[asyncio.Task[Any]]) -> int:
-    """How many cancellations of the task are under way. Always 0 before Python 3.11."""
-    return int(getattr(task, "cancelling", lambda: 0)())
 
 
 def _check_function(function: object) -> None:
@@ -316,9 +305,12 @@ def _check_function(function: object) -> None:
         return
 
     try:
-        # A decorator may supply some arguments of the function that it wraps.
-        signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):
+        # A decorator may supply some arguments of the function that it wraps. Annotations may
+        # use names that are imported only for type checkers.
+        signature = inspect.signature(
+            function, follow_wrapped=False, annotation_format=annotationlib.Format.FORWARDREF
+        )
+    except TypeError, ValueError:
         return  # Some built-in functions have no signature.
 
     try:
@@ -335,7 +327,7 @@ def _ttl(heartbeat: Json) -> int:
     return int(heartbeat["attempt_ttl_ms"])
 
 
-def begin(core: Core, body: Json, label: str) -> Flow[Union[Attempt, Json]]:
+def begin(core: Core, body: Json, label: str) -> Flow[Attempt | Json]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
     caller is doing it. `label` names the work in errors."""
     core = core.active
@@ -389,9 +381,9 @@ def _in_flight(detail: str, retry_after_ms: int, **facts: str) -> RefusedError:
 def begin_or_settle(
     core: Core,
     body: Json,
-    begin_waiting: Callable[[Json], Flow[Union[Attempt, Json]]],
-    settler: Optional[Settler],
-) -> Flow[Union[Attempt, Json]]:
+    begin_waiting: Callable[[Json], Flow[Attempt | Json]],
+    settler: Settler | None,
+) -> Flow[Attempt | Json]:
     """Like `begin_waiting`, but asks `settle` first if the work may have run. Without a decision,
     the error has the fact `undecided`."""
     if settler is None:
@@ -514,14 +506,14 @@ def once(
     key: Key,
     work: Callable[[Attempt], object],
     *,
-    scope: Optional[str] = None,
+    scope: str | None = None,
     fails_with: FailsWith = None,
     fingerprint: object = None,
     ttl: Duration = TTL,
     wait: Duration = 0,
     on_unknown: Literal["ask", "retry", "skip"] = "ask",
-    settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
-    retention: Optional[Duration] = None,
+    settle: Callable[[UnknownAttempt], SettleResult] | None = None,
+    retention: Duration | None = None,
     allow_transaction: bool = False,
 ) -> Flow[Once]:
     """Does `work` unless it was done before, and returns its result in both cases:
@@ -595,7 +587,7 @@ def begin_body(key: str, ttl: Duration, on_unknown: str, settle: object) -> Json
     }
 
 
-def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
+def run_once(core: Core, work: Work, until: float) -> Flow[Once | FailedError]:
     """Runs or replays the work, and tracks it in the surrounding job, if any. Returns the stored
     outcome. A `FailedError` that is raised belongs to a nested call."""
     job = work.scope.running_job()
@@ -618,16 +610,16 @@ def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedErr
         job.end_work(work)
 
 
-def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
+def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Once | FailedError]:
     """Runs the work if this call is granted an attempt, and otherwise replays its outcome."""
 
-    def begin_waiting(body: Json) -> Flow[Union[Attempt, Json]]:
+    def begin_waiting(body: Json) -> Flow[Attempt | Json]:
         return _begin_waiting(core, body, work.label, until)
 
     settler = work.settler(core)
     span = WorkSpan(work)
     with span, span.current():
-        outcome: Union[Once, FailedError]
+        outcome: Once | FailedError
         try:
             begun = yield from begin_or_settle(core, work.body, begin_waiting, settler)
         except NotRetainedError as error:
@@ -649,9 +641,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
         return outcome
 
 
-def _begin_waiting(
-    core: Core, body: Json, label: str, deadline: float
-) -> Flow[Union[Attempt, Json]]:
+def _begin_waiting(core: Core, body: Json, label: str, deadline: float) -> Flow[Attempt | Json]:
     """Like `begin`, but retries until `deadline` while another caller is doing the work."""
     while True:
         try:
@@ -683,7 +673,7 @@ def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
         raise
 
 
-def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
+def _replay(work: Work, replay: Json) -> Once | FailedError:
     if replay["failed"]:
         return work.failure(replay["result"])
     if replay["unconfirmed"]:
@@ -691,7 +681,7 @@ def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
     return work.replay(replay["result"])
 
 
-def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
+def _run_work(work: Work, attempt: Attempt) -> Flow[Once | FailedError]:
     """Calls the work, and stores its value or its declared failure. Any other error is reported
     and raised."""
     began = now()

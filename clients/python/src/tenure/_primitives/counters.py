@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Optional
-
 from .._transport.clock import Duration
 from .._transport.core import Json, given
 from .._transport.errors import NotFoundError, is_missing_namespace
@@ -14,9 +12,9 @@ def add(
     counter: Handle,
     by: int = 1,
     *,
-    min: Optional[int] = None,
-    max: Optional[int] = None,
-    timeout: Optional[Duration] = None,
+    min: int | None = None,
+    max: int | None = None,
+    timeout: Duration | None = None,
 ) -> Flow[int]:
     """Adds `by`, which may be negative, and returns the sum. Raises `ConflictError` if that would
     be below `min` or above `max`.
@@ -27,7 +25,7 @@ def add(
     return _value((yield from counter._core.change("/v1/counters:add", body, timeout)))
 
 
-def add_body(name: str, by: int, min: Optional[int], max: Optional[int]) -> Json:
+def add_body(name: str, by: int, min: int | None, max: int | None) -> Json:
     return given(name=name, delta=by, min=min, max=max)
 
 

@@ -21,8 +21,9 @@ import inspect
 import logging
 import math
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Callable, ClassVar, Generic, Optional, Type, TypeVar, Union
+from typing import Any, ClassVar, Self
 
 from .._leases.locks import Leader, leader_in, leader_query
 from .._transport.clock import Duration, now
@@ -35,8 +36,7 @@ from .._transport.threads import LoopNotifier, Notifier
 
 log = logging.getLogger("tenure")
 
-T = TypeVar("T")
-Callback = Callable[[T], object]
+type Callback[T] = Callable[[T], object]
 # Makes a reading call, with the limits of a sync or of a wait.
 Read = Callable[[str, Json], Flow[Json]]
 
@@ -54,14 +54,14 @@ _NOT_AWAITED = "use AsyncClient for an async `on_change`, and keep its event loo
 
 
 @dataclass(frozen=True, eq=False)
-class Snapshot(Generic[T]):
+class Snapshot[T]:
     """One value of a follower. Each change is a new object, even if its value is equal."""
 
     value: T
     version: int = 0
 
 
-class Subscription(Generic[T]):
+class Subscription[T]:
     """The state and the loop of one follower. A subclass reads and judges the value."""
 
     noun: ClassVar[str]
@@ -73,14 +73,14 @@ class Subscription(Generic[T]):
         self.label = f"{self.noun} `{name}`"
         self.current = Snapshot(initial)
         self.is_closed = False
-        self.failure: Optional[Exception] = None
+        self.failure: Exception | None = None
         """Why the last sync has failed."""
-        self.problem: Optional[Exception] = None
+        self.problem: Exception | None = None
         """Why the value is not the one that the server has."""
 
         self._is_synced = False
         self._is_wanted: Callable[[], object] = lambda: True
-        self._dispatcher: Optional[Dispatcher[T]] = None
+        self._dispatcher: Dispatcher[T] | None = None
 
     # What subclasses provide.
 
@@ -98,7 +98,7 @@ class Subscription(Generic[T]):
 
     # Starting and ending.
 
-    def start(self, kind: Type[F], on_change: Optional[Callback[T]]) -> Flow[F]:
+    def start[F: FollowerBase[Any]](self, kind: type[F], on_change: Callback[T] | None) -> Flow[F]:
         """Gets the starting value, passes it to `on_change`, and begins to follow."""
         dispatcher = None if on_change is None else Dispatcher(self, on_change, kind._is_async)
 
@@ -126,7 +126,7 @@ class Subscription(Generic[T]):
         self.core.followers.discard(self)
 
     @property
-    def error(self) -> Optional[Exception]:
+    def error(self) -> Exception | None:
         if self.is_closed:
             return InvalidError(f"the follower of {self.label} is closed")
         return self.failure or self.problem
@@ -173,9 +173,7 @@ class Subscription(Generic[T]):
         if had_failed and not self.is_closed:
             log.warning("can follow %s again", self.label)
 
-    def read_at_any_member(
-        self, path: str, body: Json, timeout: Optional[float] = None
-    ) -> Flow[Json]:
+    def read_at_any_member(self, path: str, body: Json, timeout: float | None = None) -> Flow[Json]:
         has_long_tries = self.core.timeout / 3 > TRY_TIMEOUT
         return self.core.read(path, body, timeout, TRY_TIMEOUT if has_long_tries else None)
 
@@ -195,7 +193,7 @@ class Subscription(Generic[T]):
             log.log(level, message, self.label, meanwhile, describe(error, limit=1024))
 
 
-class WatchedSubscription(Subscription[T]):
+class WatchedSubscription[T](Subscription[T]):
     """Reads its value again whenever `watch:poll` reports an event."""
 
     kind: ClassVar[str]
@@ -224,7 +222,7 @@ class WatchedSubscription(Subscription[T]):
         return {"kind": self.kind, "name": self.name, "brief": True}
 
 
-class Dispatcher(Generic[T]):
+class Dispatcher[T]:
     """Passes the values of a subscription to `on_change`: on the program's event loop for
     `AsyncClient`, and otherwise in a thread."""
 
@@ -235,8 +233,8 @@ class Dispatcher(Generic[T]):
         self._source = source
         self._on_change = on_change
         self._is_async = is_async
-        self._delivered: Optional[Snapshot[T]] = None
-        self._notifier: Union[Notifier[Snapshot[T]], LoopNotifier[Snapshot[T]]]
+        self._delivered: Snapshot[T] | None = None
+        self._notifier: Notifier[Snapshot[T]] | LoopNotifier[Snapshot[T]]
         self._notifier = Notifier(self._call_in_thread)
 
     def start(self) -> Flow[None]:
@@ -291,7 +289,7 @@ def discard_awaitable(result: object) -> bool:
     return inspect.isawaitable(result)
 
 
-class FollowerBase(HasCore, Generic[T]):
+class FollowerBase[T](HasCore):
     _is_async: ClassVar[bool]
 
     def __init__(self, subscription: Subscription[T]) -> None:
@@ -315,7 +313,7 @@ class FollowerBase(HasCore, Generic[T]):
         return self.error is not None
 
     @property
-    def error(self) -> Optional[Exception]:
+    def error(self) -> Exception | None:
         """Why the value is stale, or `None`."""
         return self._subscription.error
 
@@ -324,10 +322,7 @@ class FollowerBase(HasCore, Generic[T]):
         self._subscription.close()
 
 
-F = TypeVar("F", bound=FollowerBase[Any])
-
-
-def wait_changed(follower: FollowerBase[Any], timeout: Optional[Duration] = None) -> Flow[bool]:
+def wait_changed(follower: FollowerBase[Any], timeout: Duration | None = None) -> Flow[bool]:
     """Waits until `value` has changed, for at most `timeout` seconds, and returns whether it has.
 
     It returns at once if there was a change since the last wait, or since the start. So a loop that
@@ -350,34 +345,34 @@ def wait_changed(follower: FollowerBase[Any], timeout: Optional[Duration] = None
     raise InvalidError(f"the follower of {subscription.label} is closed")
 
 
-class Follower(FollowerBase[T]):
+class Follower[T](FollowerBase[T]):
     """A value that follows its changes in the background. During an outage, the last value stays.
     Leaving its `with` block closes it."""
 
     _is_async = False
     wait_changed = blocking(wait_changed)
 
-    def __enter__(self: F) -> F:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
         self.close()
 
 
-class AsyncFollower(FollowerBase[T]):
+class AsyncFollower[T](FollowerBase[T]):
     """A `Follower` for asyncio. Leaving its `async with` block closes it."""
 
     _is_async = True
     wait_changed = awaiting(wait_changed)
 
-    async def __aenter__(self: F) -> F:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *error: object) -> None:
         self.close()
 
 
-class LeaderSubscription(WatchedSubscription[Optional[Leader]]):
+class LeaderSubscription(WatchedSubscription[Leader | None]):
     kind = "lock"
     noun = "the leader of"
 

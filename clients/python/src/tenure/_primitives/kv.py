@@ -5,18 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import (
-    TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
-    List,
-    Mapping,
-    Optional,
-    Sequence,
-    Tuple,
-    Union,
+    Unpack,
     cast,
 )
 
@@ -42,10 +35,7 @@ from .._transport.flows import Do, Flow, HasCore, Pause, has_run
 from .._transport.traces import with_current_context
 from .counters import add_body
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-Value = Union[str, bytes]
+Value = str | bytes
 
 LIST_TRIES, UPDATE_TRIES = 5, 100
 # How long the server lets a `watch:poll` without `wait_ms` wait.
@@ -88,21 +78,21 @@ def _write(
     core: Core,
     path: str,
     body: Json,
-    lock: Optional[GrantBase],
+    lock: GrantBase | None,
     fence: bool,
-    timeout: Optional[Duration] = None,
+    timeout: Duration | None = None,
 ) -> Flow[Json]:
     """Sends a put or a delete that requires `lock`, and with `fence` the enclosing locks."""
     named = [] if lock is None else [_required(lock)]
 
-    def send(enclosing: List[Json]) -> Flow[Json]:
+    def send(enclosing: list[Json]) -> Flow[Json]:
         locks = named + enclosing
         return core.change(path, {**body, "require_locks": locks} if locks else body, timeout)
 
     return send_fenced(core, named, send) if fence else send([])
 
 
-def _expect(fact: str, number: Optional[int]) -> Json:
+def _expect(fact: str, number: int | None) -> Json:
     return {} if number is None else {"expect": {fact: number} if number else {"absent": True}}
 
 
@@ -111,12 +101,12 @@ def put(
     key: str,
     value: Value,
     *,
-    lock: Optional[GrantBase] = None,
+    lock: GrantBase | None = None,
     fence: bool = True,
-    if_revision: Optional[int] = None,
-    if_version: Optional[int] = None,
-    session: Optional[SessionBase] = None,
-    timeout: Optional[Duration] = None,
+    if_revision: int | None = None,
+    if_version: int | None = None,
+    session: SessionBase | None = None,
+    timeout: Duration | None = None,
 ) -> Flow[int]:
     """Writes `value` to `key`, and returns the revision.
 
@@ -147,7 +137,7 @@ def put(
     return int(response["header"]["revision"])
 
 
-def get(on: HasCore, key: str) -> Flow[Optional[Record]]:
+def get(on: HasCore, key: str) -> Flow[Record | None]:
     """Reads `key`. Returns `None` if it does not exist."""
     try:
         response = yield from on._core.read("/v1/kv:get", {"key": key})
@@ -162,9 +152,9 @@ def delete(
     on: HasCore,
     key: str,
     *,
-    lock: Optional[GrantBase] = None,
+    lock: GrantBase | None = None,
     fence: bool = True,
-    if_revision: Optional[int] = None,
+    if_revision: int | None = None,
 ) -> Flow[bool]:
     """Deletes `key`. Returns whether it existed. `lock`, `fence` and `if_revision` are as for
     `put`."""
@@ -176,11 +166,11 @@ def delete(
 def update(
     on: HasCore,
     key: str,
-    change: Callable[[Optional[str]], Union[Value, Awaitable[Value]]],
+    change: Callable[[str | None], Value | Awaitable[Value]],
     *,
-    lock: Optional[GrantBase] = None,
+    lock: GrantBase | None = None,
     fence: bool = True,
-    timeout: Optional[Duration] = None,
+    timeout: Duration | None = None,
 ) -> Flow[int]:
     """Changes `key` without overwriting the change of another client, and returns the revision:
 
@@ -211,13 +201,13 @@ def update(
         yield Pause(random.uniform(0, 0.01 * tries))
 
 
-def list_keys(on: HasCore, prefix: str) -> Flow[List[Record]]:
+def list_keys(on: HasCore, prefix: str) -> Flow[list[Record]]:
     """Reads all keys that begin with `prefix`, in order, as they were at one moment. Raises
     `CompactedError` if compactions interrupt five tries in a row."""
     return (yield from snapshot(on._core, prefix))[0]
 
 
-def snapshot(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
+def snapshot(core: Core, prefix: str) -> Flow[tuple[list[Record], int]]:
     """Returns the keys with a prefix, and the revision at which they were read."""
     for _ in range(LIST_TRIES - 1):
         with contextlib.suppress(CompactedError):
@@ -225,8 +215,8 @@ def snapshot(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
     return (yield from _read_pages(core, prefix))
 
 
-def _read_pages(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
-    records: List[Record] = []
+def _read_pages(core: Core, prefix: str) -> Flow[tuple[list[Record], int]]:
+    records: list[Record] = []
     body: Json = {"key": prefix, "prefix": True}
     while True:
         response = yield from core.read("/v1/kv:range", body)
@@ -277,9 +267,7 @@ class Transaction:
         """Adds the condition that `key` has this `version`, or for 0, does not exist."""
         return self.compare({"key": {"key": key, "version": version}})
 
-    def if_counter(
-        self, name: str, min: Optional[int] = None, max: Optional[int] = None
-    ) -> Transaction:
+    def if_counter(self, name: str, min: int | None = None, max: int | None = None) -> Transaction:
         """Adds the condition that the counter `name` is at least `min` and at most `max`."""
         return self.compare({"counter": given(name=name, min=min, max=max)})
 
@@ -313,7 +301,7 @@ class Transaction:
         return self.then({"delete": {"key": key}})
 
     def add(
-        self, counter: str, by: int = 1, min: Optional[int] = None, max: Optional[int] = None
+        self, counter: str, by: int = 1, min: int | None = None, max: int | None = None
     ) -> Transaction:
         """Adds `by` to `counter`. The whole transaction is refused with `ConflictError` if the sum
         would be below `min` or above `max`."""
@@ -333,7 +321,7 @@ class TransactionResult:
     succeeded: bool
     replies: Sequence[Json]
     """The response to each operation, in the format of the HTTP API."""
-    failed: Optional[Json] = field(default=None)
+    failed: Json | None = field(default=None)
     """The first condition that was not met, and the current state."""
 
     def __bool__(self) -> bool:
@@ -345,7 +333,7 @@ def transaction(
     transaction: Transaction,
     *,
     fence: bool = True,
-    timeout: Optional[Duration] = None,
+    timeout: Duration | None = None,
     allow_transaction: bool = False,
 ) -> Flow[TransactionResult]:
     """Runs `transaction` atomically. If a requirement or an operation fails, this raises its
@@ -363,7 +351,7 @@ def transaction(
     body = with_current_context(transaction._body)
     named = [one["lock_held"] for one in body["requires"] if "lock_held" in one]
 
-    def send(enclosing: List[Json]) -> Flow[Json]:
+    def send(enclosing: list[Json]) -> Flow[Json]:
         requires = body["requires"] + [{"lock_held": lock} for lock in enclosing]
         return core.change("/v1/txn:run", {**body, "requires": requires}, timeout)
 
@@ -378,7 +366,7 @@ def issuer(on: HasCore) -> Flow[str]:
 
 
 def change(
-    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[Duration] = None
+    on: HasCore, call: str, body: Json | None = None, *, timeout: Duration | None = None
 ) -> Flow[Json]:
     """Makes any other changing call of the HTTP API, at most once:
 
@@ -397,7 +385,7 @@ def change(
 
 
 def read(
-    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[Duration] = None
+    on: HasCore, call: str, body: Json | None = None, *, timeout: Duration | None = None
 ) -> Flow[Json]:
     """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
     `client.read("queues/mails")` or `client.read("queues")`. `call`, `body` and `timeout` are as in
@@ -419,5 +407,5 @@ def _poll(call: str, body: Json) -> float:
 
     try:
         return min(max(int(wait_ms), 0), POLL_MS_MAX) / 1000
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return 0  # The server explains what is wrong with it.

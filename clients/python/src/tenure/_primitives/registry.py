@@ -20,19 +20,10 @@ import random
 import secrets
 import socket
 import weakref
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import (
-    Dict,
-    Generic,
-    Iterable,
-    List,
     Literal,
-    Mapping,
-    Optional,
-    Sequence,
-    Tuple,
-    Type,
-    TypeVar,
 )
 
 from .._leases.session import TTL
@@ -82,8 +73,8 @@ class ServiceInstance:
     instance: str
     address: str
     port: int
-    tags: List[str]
-    meta: Dict[str, str]
+    tags: list[str]
+    meta: dict[str, str]
     weight: int
     health: str
     """`passing` or `warning`, or `critical` if the service's guard keeps the instance."""
@@ -101,7 +92,7 @@ class ServiceInstance:
         return f"[{self.address}]:{self.port}" if is_bare_ipv6 else f"{self.address}:{self.port}"
 
 
-def pick(instances: Iterable[ServiceInstance]) -> Optional[ServiceInstance]:
+def pick(instances: Iterable[ServiceInstance]) -> ServiceInstance | None:
     """Returns a random one of `instances`, by weight, or `None` if none has a weight above 0."""
     usable = [one for one in instances if one.weight > 0]
     if not usable:
@@ -140,7 +131,7 @@ class RegistrationBase(HasCore):
         # A successor at the same address has the same token, but another `owner_id`.
         return {**self._name(), "owner_id": self._body["owner_id"]}
 
-    def _register(self, one_try: Optional[float] = None) -> Flow[None]:
+    def _register(self, one_try: float | None = None) -> Flow[None]:
         path = "/v1/services:register"
         response = yield from self._core.change(path, self._body, one_try=one_try)
         self._token = int(response["token"])
@@ -209,7 +200,7 @@ class RegistrationBase(HasCore):
     def _keep(self) -> Flow[None]:
         """Renews the registration until it has ended."""
         interval = self._ttl / 3
-        failing_since: Optional[float] = None
+        failing_since: float | None = None
         has_warned = False
 
         while True:
@@ -220,7 +211,7 @@ class RegistrationBase(HasCore):
 
             try:
                 yield from self._renew()
-            except (FencedError, HeldError):
+            except FencedError, HeldError:
                 self._stand_by()
                 failing_since = None
                 has_warned = False
@@ -282,7 +273,7 @@ class RegistrationBase(HasCore):
 
 
 # The newest registration, by process id, cluster, namespace, service and instance.
-_own_registrations: weakref.WeakValueDictionary[Tuple[object, ...], RegistrationBase]
+_own_registrations: weakref.WeakValueDictionary[tuple[object, ...], RegistrationBase]
 _own_registrations = weakref.WeakValueDictionary()
 
 
@@ -370,25 +361,22 @@ class AsyncRegistration(RegistrationBase):
         await self._core.run_async(leave(self))
 
 
-R = TypeVar("R", bound=RegistrationBase)
-
-
-class RegistryBase(Redirectable, Generic[R]):
-    _registration: Type[R]
+class RegistryBase[R: RegistrationBase](Redirectable):
+    _registration: type[R]
 
     def __init__(self, core: Core) -> None:
         self._core = core
 
 
-def register(
+def register[R: RegistrationBase](
     registry: RegistryBase[R],
     service: str,
     address: str,
     port: int = 0,
     *,
-    instance: Optional[str] = None,
+    instance: str | None = None,
     tags: Sequence[str] = (),
-    meta: Optional[Mapping[str, str]] = None,
+    meta: Mapping[str, str] | None = None,
     weight: int = 1,
     ttl: Duration = TTL,
 ) -> Flow[R]:
@@ -428,14 +416,14 @@ def register(
     return registration
 
 
-def find(on: HasCore, service: str, tags: Sequence[str] = ()) -> Flow[List[ServiceInstance]]:
+def find(on: HasCore, service: str, tags: Sequence[str] = ()) -> Flow[list[ServiceInstance]]:
     """Returns the usable instances of `service` that have all of the `tags`, sorted by id. An
     instance may have died since its last heartbeat, so be ready to try another one."""
     body = {"service": service, "tags": _tags(tags)}
     return _instances_in((yield from on._core.read(_GET, body)))
 
 
-class ServiceSubscription(Subscription[List[ServiceInstance]]):
+class ServiceSubscription(Subscription[list[ServiceInstance]]):
     """After an outage, the server may lack instances that have missed their heartbeats, and are
     about to return. So the instances from before the outage are kept for a few seconds."""
 
@@ -448,9 +436,9 @@ class ServiceSubscription(Subscription[List[ServiceInstance]]):
         self._last_response = now()
         self._next_call = 0.0
 
-        self._listed: Dict[str, ServiceInstance] = {}
+        self._listed: dict[str, ServiceInstance] = {}
         """The server's list, by id."""
-        self._kept: Dict[str, Tuple[ServiceInstance, float]] = {}
+        self._kept: dict[str, tuple[ServiceInstance, float]] = {}
         """The list from before an outage, with the time until which each instance is kept."""
 
     def read_whole(self, read: Read) -> Flow[None]:
@@ -508,7 +496,7 @@ def _has_changes(response: Json) -> bool:
     return not response.get("partial") or bool(response["instances"] or response["removed"])
 
 
-def _instances_in(response: Json) -> List[ServiceInstance]:
+def _instances_in(response: Json) -> list[ServiceInstance]:
     return [_instance({**one, "health": one["health"].lower()}) for one in response["instances"]]
 
 
@@ -516,7 +504,7 @@ def _instance(found: Json) -> ServiceInstance:
     return ServiceInstance(*(found[field.name] for field in fields(ServiceInstance)))
 
 
-def _tags(tags: Sequence[str]) -> List[str]:
+def _tags(tags: Sequence[str]) -> list[str]:
     if isinstance(tags, str):
         raise InvalidError(f"tags is a string: use a list, such as [{tags!r}]")
     return list(tags)
@@ -534,8 +522,8 @@ class Registry(RegistryBase[Registration]):
         service: str,
         tags: Sequence[str] = (),
         *,
-        on_change: Optional[Callback[List[ServiceInstance]]] = None,
-    ) -> Follower[List[ServiceInstance]]:
+        on_change: Callback[list[ServiceInstance]] | None = None,
+    ) -> Follower[list[ServiceInstance]]:
         """Follows what `find` returns for `service` and `tags`, so that a lookup needs no call:
 
             pricing = client.registry().follow("pricing")
@@ -563,8 +551,8 @@ class AsyncRegistry(RegistryBase[AsyncRegistration]):
         service: str,
         tags: Sequence[str] = (),
         *,
-        on_change: Optional[Callback[List[ServiceInstance]]] = None,
-    ) -> AsyncFollower[List[ServiceInstance]]:
+        on_change: Callback[list[ServiceInstance]] | None = None,
+    ) -> AsyncFollower[list[ServiceInstance]]:
         """Follows the instances of a service. See `Registry.follow`."""
         flow = ServiceSubscription(self._core, service, tags).start(AsyncFollower, on_change)
         return await self._core.run_async(flow, "follow")

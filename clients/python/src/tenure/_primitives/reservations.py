@@ -8,7 +8,6 @@ takes no units if that was confirmed.
 from __future__ import annotations
 
 import contextlib
-from typing import Optional, Type, TypeVar
 
 from .._leases.lease import WorkLease, is_late, keep_renewed
 from .._leases.session import TTL, process
@@ -60,7 +59,7 @@ def available(pool: Handle) -> Flow[int]:
 
 
 def take(
-    pool: Handle, key: Id, quantity: int = 1, *, key_retention: Optional[Duration] = None
+    pool: Handle, key: Id, quantity: int = 1, *, key_retention: Duration | None = None
 ) -> Flow[bool]:
     """Takes `quantity` units in one commit, once for each `key`. Returns whether the key has
     them: false if too few are free, or if it has given them back. Raises `NotFoundError` if the
@@ -79,7 +78,7 @@ def take(
         try:
             yield from pool._core.change("/v1/reservations:reserve", body)
             return True
-        except (HeldError, ConflictError):
+        except HeldError, ConflictError:
             return False
         except InFlightError as error:
             # A `reserve` with this key holds the units, and may still confirm them.
@@ -129,7 +128,7 @@ class AsyncPool(Handle):
 
 
 class ReservationBase(HasCore):
-    def __init__(self, core: Core, key: Optional[str], response: Json, sent: float) -> None:
+    def __init__(self, core: Core, key: str | None, response: Json, sent: float) -> None:
         self._core = core
         self._key = key
         self.pool: str = response["pool"]
@@ -268,12 +267,9 @@ class AsyncReservation(ReservationBase):
         await self._core.run_async(leave(self))
 
 
-H = TypeVar("H", bound=ReservationBase)
-
-
-def reserve(
+def reserve[H: ReservationBase](
     core: Core,
-    kind: Type[H],
+    kind: type[H],
     pool: str,
     quantity: int,
     ttl: Duration,
@@ -311,7 +307,7 @@ def _ttl(extension: Json) -> int:
     return int(extension["remaining_ms"])
 
 
-def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
+def _try_reserve[H: ReservationBase](core: Core, kind: type[H], body: Json, wait: float) -> Flow[H]:
     """Makes one reserve call. If it is interrupted or gets no response, it is withdrawn."""
     current_context().check_new_lease()
 

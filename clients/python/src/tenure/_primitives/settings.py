@@ -22,8 +22,8 @@ import random
 import socket
 import stat
 import tempfile
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Callable, Mapping, Optional, TypeVar, Union
 
 from .._transport.clock import now
 from .._transport.core import Core, Json, read_payload
@@ -53,8 +53,7 @@ from .settings_parse import SYNCHRONOUS, Kind, choose_parser
 
 log = logging.getLogger("tenure")
 
-T = TypeVar("T")
-File = Union[str, "os.PathLike[str]"]
+File = str | os.PathLike[str]
 
 MAGIC = b"tenure-config 1\n"
 NO_VERSION_MAGIC = b"tenure-no-config 1\n"
@@ -62,7 +61,7 @@ NO_VERSION_MAGIC = b"tenure-no-config 1\n"
 LAST_TRY_MIN = 0.3
 
 
-class SettingsBase(FollowerBase[T]):
+class SettingsBase[T](FollowerBase[T]):
     @property
     def key(self) -> str:
         """The name under which `tenure config` publishes the settings."""
@@ -74,11 +73,11 @@ class SettingsBase(FollowerBase[T]):
         return self._subscription.current.version
 
 
-class Settings(SettingsBase[T], Follower[T]):
+class Settings[T](SettingsBase[T], Follower[T]):
     """A `Follower` of the settings under one key."""
 
 
-class AsyncSettings(SettingsBase[T], AsyncFollower[T]):
+class AsyncSettings[T](SettingsBase[T], AsyncFollower[T]):
     """`Settings` for asyncio."""
 
 
@@ -104,7 +103,7 @@ class Refusal:
     cause: BaseException
 
 
-class SettingsSubscription(WatchedSubscription[T]):
+class SettingsSubscription[T](WatchedSubscription[T]):
     kind = "config"
     noun = "setting"
 
@@ -113,11 +112,11 @@ class SettingsSubscription(WatchedSubscription[T]):
         core: Core,
         key: str,
         default: T,
-        parse: Optional[Callable[[str], T]],
-        kind: Optional[Kind],
-        file: Optional[File],
-        instance: Optional[str],
-        labels: Optional[Mapping[str, str]],
+        parse: Callable[[str], T] | None,
+        kind: Kind | None,
+        file: File | None,
+        instance: str | None,
+        labels: Mapping[str, str] | None,
     ) -> None:
         super().__init__(core, key, default)
         self._parse = choose_parser(default, parse, kind)
@@ -129,9 +128,9 @@ class SettingsSubscription(WatchedSubscription[T]):
         }
 
         self._is_starting = True
-        self._in_use: Optional[Version] = None
+        self._in_use: Version | None = None
         """`None` while the program has only its default."""
-        self._refusal: Optional[Refusal] = None
+        self._refusal: Refusal | None = None
         """Set while the server has a version that the program has refused."""
 
     def first_sync(self) -> Flow[None]:
@@ -159,7 +158,7 @@ class SettingsSubscription(WatchedSubscription[T]):
             timeout = max(deadline - now(), LAST_TRY_MIN)
             backoff = min(backoff * 2, PAUSE_MAX)
 
-    def _start_without_server(self, error: Union[RefusedError, UnavailableError]) -> None:
+    def _start_without_server(self, error: RefusedError | UnavailableError) -> None:
         """Starts with the state in the file, or raises the error."""
         stored = self._use_last_known()
         has_value = self._in_use is not None
@@ -237,7 +236,7 @@ class SettingsSubscription(WatchedSubscription[T]):
         self.change(value, version.number)
         self._in_use = version
 
-    def _use_last_known(self) -> Optional[Version]:
+    def _use_last_known(self) -> Version | None:
         """Takes the value from the file, if the program accepts it. Returns what the file has."""
         if self._file is None:
             return None
@@ -368,7 +367,7 @@ def _copy_permissions(old: str, new: str) -> None:
     os.chmod(new, stat.S_IMODE(before.st_mode))
 
 
-def _load(file: File, key: str) -> Optional[Version]:
+def _load(file: File, key: str) -> Version | None:
     """Returns `None` unless the file is intact, and belongs to this key."""
     try:
         with open(file, "rb") as stored:

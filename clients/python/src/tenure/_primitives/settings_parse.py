@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import inspect
 import json
-from typing import Any, Callable, Literal, Mapping, Optional, TypeVar, cast
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, cast
 
 from .._transport.errors import InvalidError
 
-T = TypeVar("T")
 Kind = Literal["record", "map"]
 
 SYNCHRONOUS = "`parse` must return the value itself, and cannot be async"
 _KINDS = 'kind="record" if a version needs all of its fields, or kind="map" if it may have any keys'
 
 
-def choose_parser(
-    default: T, parse: Optional[Callable[[str], T]], kind: Optional[Kind]
+def choose_parser[T](
+    default: T, parse: Callable[[str], T] | None, kind: Kind | None
 ) -> Callable[[str], T]:
     """Raises `InvalidError` unless the arguments say how to read a version, in only one way."""
     if parse is None:
@@ -34,7 +34,7 @@ def choose_parser(
     return parse
 
 
-def _check_default(default: object, kind: Optional[Kind]) -> None:
+def _check_default(default: object, kind: Kind | None) -> None:
     if not _is_json(default):
         raise InvalidError(
             "the default is not a JSON value, so a published version would have another type: "
@@ -51,7 +51,7 @@ def _check_default(default: object, kind: Optional[Kind]) -> None:
         raise InvalidError(f"the default of a map must be an object, not {_json_type(default)}")
 
 
-def _parser_like(default: T, kind: Optional[Kind]) -> Callable[[str], T]:
+def _parser_like[T](default: T, kind: Kind | None) -> Callable[[str], T]:
     def parse_json(text: str) -> object:
         value = json.loads(text, parse_constant=_refuse_constant)
 
@@ -96,7 +96,7 @@ def _json_type(value: object) -> str:
     return "an object" if isinstance(value, Mapping) else "an array"
 
 
-def _map_mismatch(entries: Any, default: Any) -> Optional[str]:
+def _map_mismatch(entries: Any, default: Any) -> str | None:
     """A key that the default lacks may have a value like any of the default's."""
     for key, value in entries.items():
         models = [default[key]] if key in default else default.values()
@@ -106,7 +106,7 @@ def _map_mismatch(entries: Any, default: Any) -> Optional[str]:
     return None
 
 
-def _mismatch(value: Any, default: Any, path: str = "") -> Optional[str]:
+def _mismatch(value: Any, default: Any, path: str = "") -> str | None:
     """Describes the first value of another type, or the first missing field, at any depth."""
     expected = _json_type(default)
     found = _json_type(value)

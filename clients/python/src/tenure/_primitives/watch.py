@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from dataclasses import dataclass
-from typing import Deque, Literal, Optional, Type, TypeVar
+from typing import Literal
 
 from .._transport.core import Core, Json, given, read_payload
 from .._transport.errors import InvalidError, TenureError, is_temporary
@@ -43,7 +43,7 @@ class WatchEvent:
 class WatchBase:
     def __init__(self, core: Core, prefix: str) -> None:
         self._core, self._prefix = core, prefix
-        self._events: Deque[WatchEvent] = deque()
+        self._events: deque[WatchEvent] = deque()
         self._resume, self._is_closed = "", False
 
     def close(self) -> None:
@@ -58,7 +58,7 @@ class WatchBase:
         self._events += changes
         self._resume = response["resume"]
 
-    def _next(self) -> Flow[Optional[WatchEvent]]:
+    def _next(self) -> Flow[WatchEvent | None]:
         failures = 0
         while not (self._events or self._is_closed):
             try:
@@ -80,11 +80,8 @@ def _event(event: Json) -> WatchEvent:
     return WatchEvent(event["type"].lower(), key.decode(errors="replace"), value, revision)
 
 
-W = TypeVar("W", bound=WatchBase)
-
-
-def start(
-    core: Core, kind: Type[W], prefix: str, existing: bool, from_revision: Optional[int]
+def start[W: WatchBase](
+    core: Core, kind: type[W], prefix: str, existing: bool, from_revision: int | None
 ) -> Flow[W]:
     watch = kind(core, prefix)
     if existing:

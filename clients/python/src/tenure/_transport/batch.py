@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import Any, Dict, List, Mapping, Optional, Sequence, Set, Tuple, Union
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from .flows import ApiRequest, ApiResponse, NoResponse, Reply
 from .http import CONNECT_TIMEOUT, AsyncHttp, Http, Origin, locate
@@ -52,7 +53,7 @@ class ThreadFuture:
     `concurrent.futures`."""
 
     def __init__(self) -> None:
-        self.reply: Optional[Reply] = _INTERRUPTED
+        self.reply: Reply | None = _INTERRUPTED
         self.is_done = False
         # The calling thread blocks on this lock: the batch's first caller until it may send, the
         # others until their reply is set.
@@ -62,7 +63,7 @@ class ThreadFuture:
     def done(self) -> bool:
         return self.is_done
 
-    def set_result(self, reply: Optional[Reply]) -> None:
+    def set_result(self, reply: Reply | None) -> None:
         self.reply, self.is_done = reply, True
         if self.wake.locked():
             self.wake.release()
@@ -70,19 +71,19 @@ class ThreadFuture:
 
 # A call and the future for its reply. A reply of `None` means that the call has not run, and that
 # the caller must send it alone.
-BatchedCall = Tuple[ApiRequest, Union[ThreadFuture, "asyncio.Future[Optional[Reply]]"]]
-BatchKey = Tuple[Origin, float, bool]
+BatchedCall = tuple[ApiRequest, ThreadFuture | asyncio.Future[Reply | None]]
+BatchKey = tuple[Origin, float, bool]
 
 
 class BatcherBase:
     """The code that the thread batcher and the asyncio batcher share."""
 
     def __init__(self) -> None:
-        self._gathering: Dict[BatchKey, List[BatchedCall]] = {}
-        self._unsupported: Set[Origin] = set()
+        self._gathering: dict[BatchKey, list[BatchedCall]] = {}
+        self._unsupported: set[Origin] = set()
         """Endpoints that reject batches: older members, and proxies that do not allow the path."""
 
-    def _key(self, request: ApiRequest) -> Optional[BatchKey]:
+    def _key(self, request: ApiRequest) -> BatchKey | None:
         """Calls with the same key can share a batch."""
         if not request.may_join or len(request.body) > CALL_BYTES_MAX:
             return None
@@ -91,7 +92,7 @@ class BatcherBase:
             return None
         return origin, request.timeout, path.startswith(_RECORD_CALLS)
 
-    def _join(self, key: BatchKey, alone: List[BatchedCall]) -> List[BatchedCall]:
+    def _join(self, key: BatchKey, alone: list[BatchedCall]) -> list[BatchedCall]:
         """Adds a call to the open batch and returns that batch. If the batch is full or missing,
         `alone` becomes the new one."""
         calls = self._gathering.get(key)
@@ -101,14 +102,14 @@ class BatcherBase:
         calls += alone
         return calls
 
-    def _stop_gathering(self, key: BatchKey, calls: List[BatchedCall]) -> None:
+    def _stop_gathering(self, key: BatchKey, calls: list[BatchedCall]) -> None:
         if self._gathering.get(key) is calls:
             del self._gathering[key]
 
-    def _resolve(self, origin: Origin, calls: List[BatchedCall], reply: Reply) -> None:
+    def _resolve(self, origin: Origin, calls: list[BatchedCall], reply: Reply) -> None:
         if isinstance(reply, ApiResponse) and reply.status in (403, 404, 405):
             self._unsupported.add(origin)
-        for (_, future), one in zip(calls, _split(reply, len(calls))):
+        for (_, future), one in zip(calls, _split(reply, len(calls)), strict=True):
             if not future.done():
                 future.set_result(one)
 
@@ -122,8 +123,8 @@ class Batcher(BatcherBase):
         super().__init__()
         self._http = http
         self._mutex = threading.Lock()
-        self._in_flight: Set[ThreadFuture] = set()
-        self._queued: Dict[ThreadFuture, None] = {}
+        self._in_flight: set[ThreadFuture] = set()
+        self._queued: dict[ThreadFuture, None] = {}
         """The first caller of each batch that is waiting to be sent, in order."""
 
     def send(self, request: ApiRequest) -> Reply:
@@ -131,7 +132,7 @@ class Batcher(BatcherBase):
         if key is None:
             return self._http.send(request)
         future = ThreadFuture()
-        calls: List[BatchedCall] = [(request, future)]
+        calls: list[BatchedCall] = [(request, future)]
         try:
             with self._mutex:
                 waits = len(self._in_flight) >= IN_FLIGHT_MAX or key in self._gathering
@@ -159,7 +160,7 @@ class Batcher(BatcherBase):
                 self._ended(key, calls, future)
         return future.reply or self._http.send(request)
 
-    def _send_all(self, key: BatchKey, calls: List[BatchedCall]) -> None:
+    def _send_all(self, key: BatchKey, calls: list[BatchedCall]) -> None:
         connection = self._http.connect(*key[:2])
         calls = _wanted(calls)
         if isinstance(connection, NoResponse):
@@ -167,7 +168,7 @@ class Batcher(BatcherBase):
         else:
             self._resolve(key[0], calls, self._http.send_on(connection, _pack(calls)))
 
-    def _ended(self, key: BatchKey, calls: List[BatchedCall], first: ThreadFuture) -> None:
+    def _ended(self, key: BatchKey, calls: list[BatchedCall], first: ThreadFuture) -> None:
         with self._mutex:
             self._stop_gathering(key, calls)
             self._queued.pop(first, None)
@@ -190,13 +191,13 @@ class AsyncBatcher(BatcherBase):
     def __init__(self, http: AsyncHttp) -> None:
         super().__init__()
         self._http = http
-        self._tasks: Set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def send(self, request: ApiRequest) -> Reply:
         key = self._key(request)
         if key is None:
             return await self._http.send(request)
-        future: asyncio.Future[Optional[Reply]] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Reply | None] = asyncio.get_running_loop().create_future()
         calls = self._join(key, [(request, future)])
         if len(calls) == 1:
             try:
@@ -215,7 +216,7 @@ class AsyncBatcher(BatcherBase):
                 return await self._http.send(request)
         return await future or await self._http.send(request)
 
-    async def _send_all(self, key: BatchKey, calls: List[BatchedCall]) -> None:
+    async def _send_all(self, key: BatchKey, calls: list[BatchedCall]) -> None:
         connection = await self._http.connect(*key[:2])
         calls = _wanted(calls)
         if isinstance(connection, NoResponse):
@@ -233,17 +234,17 @@ class AsyncBatcher(BatcherBase):
         await asyncio.sleep(0)  # The loop closes the sockets in its next iteration.
 
 
-def _wanted(calls: List[BatchedCall]) -> List[BatchedCall]:
+def _wanted(calls: list[BatchedCall]) -> list[BatchedCall]:
     """A cancelled call is not sent, because its caller may already be undoing it."""
     return [call for call in calls if not call[1].done()]
 
 
-def _interrupt(calls: List[BatchedCall]) -> None:
+def _interrupt(calls: list[BatchedCall]) -> None:
     for _, future in _wanted(calls):
         future.set_result(_INTERRUPTED)
 
 
-def _pack(calls: List[BatchedCall]) -> ApiRequest:
+def _pack(calls: list[BatchedCall]) -> ApiRequest:
     each = (
         b'{"path":"%b","body":%b}' % (locate(request.url)[2], request.body) for request, _ in calls
     )
@@ -252,7 +253,7 @@ def _pack(calls: List[BatchedCall]) -> ApiRequest:
     return ApiRequest(url, b'{"calls":[%b]}' % b",".join(each), first.timeout)
 
 
-def _split(reply: Reply, count: int) -> Sequence[Optional[Reply]]:
+def _split(reply: Reply, count: int) -> Sequence[Reply | None]:
     """Returns the reply to each call of a batch."""
     if isinstance(reply, NoResponse):
         return [reply] * count
@@ -264,7 +265,7 @@ def _split(reply: Reply, count: int) -> Sequence[Optional[Reply]]:
         return [reply if may_have_run else None] * count
     try:
         responses = [ApiResponse(int(one["status"]), one["body"]) for one in whole["replies"]]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         responses = []
     if reply.status == 200 and len(responses) == count:
         return responses

@@ -5,10 +5,9 @@ from __future__ import annotations
 import functools
 import time
 from datetime import timedelta
-from typing import Union
 
 # Seconds or a `timedelta`. `durations.py` checks and converts it.
-Duration = Union[float, timedelta]
+Duration = float | timedelta
 
 # On Linux, CLOCK_MONOTONIC and `time.monotonic` stop while the machine sleeps. On Apple's systems
 # only `time.monotonic` stops. Windows has neither clock, and its `time.monotonic` does not stop.

@@ -17,18 +17,13 @@ from __future__ import annotations
 import math
 import re
 import weakref
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
-    Dict,
-    List,
-    Mapping,
     NamedTuple,
-    Optional,
     Protocol,
-    Tuple,
 )
 
 from .clock import now
@@ -57,11 +52,11 @@ class RunningWork:
     def check(self) -> None:
         """Raises `AttemptEnded` if the work may no longer change anything."""
 
-    def begun_work(self) -> List[BegunWork]:
+    def begun_work(self) -> list[BegunWork]:
         """The limits for waiting out an outage, innermost first."""
         return []
 
-    def with_parent_job(self, path: str, body: Dict[str, Any]) -> Dict[str, Any]:
+    def with_parent_job(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Names the work's job in a change. Call this only once for a request id, because a repeat
         must have the same body."""
         return body
@@ -92,7 +87,7 @@ class LeaseOwner:
 class LockGuard(Protocol):
     """A lock that the caller has asked for."""
 
-    def loss_check(self) -> Optional[Callable[[], bool]]:
+    def loss_check(self) -> Callable[[], bool] | None:
         """If the caller holds the lock now, returns a function that detects its loss."""
 
 
@@ -108,8 +103,8 @@ class CallContext(NamedTuple):
     request: RunningWork = NO_WORK
     """The protected web request."""
     owner: LeaseOwner = PROCESS
-    locks: Tuple[weakref.ref[LockGuard], ...] = ()
-    fences: Tuple[Any, ...] = ()
+    locks: tuple[weakref.ref[LockGuard], ...] = ()
+    fences: tuple[Any, ...] = ()
     """The `Fence` of each lock whose block encloses the caller, the outermost first."""
 
     def check_call(self, path: str, body: Mapping[str, Any]) -> None:
@@ -126,7 +121,7 @@ class CallContext(NamedTuple):
         self.work.check()
         self.owner.check_not_abandoned()
 
-    def begun_work(self, core: Core) -> List[BegunWork]:
+    def begun_work(self, core: Core) -> list[BegunWork]:
         """Returns the work for which a call of this client waits, innermost first."""
         works = self.work.begun_work() + self.request.begun_work()
 
@@ -135,7 +130,7 @@ class CallContext(NamedTuple):
             return []
         return works
 
-    def loss_checks(self, path: str, body: Mapping[str, Any]) -> List[Callable[[], bool]]:
+    def loss_checks(self, path: str, body: Mapping[str, Any]) -> list[Callable[[], bool]]:
         """Returns a check for each of the caller's locks if this change writes keys. Such a write
         must not outlast its lock, or it could overwrite what the next holder has written."""
         if path not in _KEY_WRITES or _releases_lock(path, body):
@@ -157,9 +152,9 @@ class Binding:
     def __init__(
         self,
         *,
-        work: Optional[RunningWork] = None,
-        request: Optional[RunningWork] = None,
-        owner: Optional[LeaseOwner] = None,
+        work: RunningWork | None = None,
+        request: RunningWork | None = None,
+        owner: LeaseOwner | None = None,
         keeps_fences: bool = True,
     ) -> None:
         self._work = work
@@ -193,7 +188,7 @@ def outside_of_work() -> Binding:
     return Binding(work=NO_WORK, request=NO_WORK, keeps_fences=False)
 
 
-def set_fences(fences: Tuple[Any, ...]) -> None:
+def set_fences(fences: tuple[Any, ...]) -> None:
     _current.set(_current.get()._replace(fences=fences))
 
 
@@ -232,7 +227,7 @@ class BegunWork:
         self.budget -= self._charged_until - start
 
 
-def wait_left(works: List[BegunWork], call_began: float) -> float:
+def wait_left(works: list[BegunWork], call_began: float) -> float:
     """Returns how many more seconds a call inside of `works` may wait."""
     if not works or not all(work.is_wanted() for work in works):
         return 0

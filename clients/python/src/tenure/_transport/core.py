@@ -28,19 +28,10 @@ import traceback
 import weakref
 from asyncio import AbstractEventLoop
 from collections import Counter
+from collections.abc import Callable, Coroutine, Mapping
 from typing import (
     Any,
-    Callable,
-    Coroutine,
-    Dict,
-    List,
-    Mapping,
-    Optional,
     Protocol,
-    Set,
-    Tuple,
-    TypeVar,
-    Union,
     cast,
 )
 from urllib.parse import urlencode
@@ -67,8 +58,7 @@ from .retries import PAUSE_MAX, PAUSE_MIN, RESEND_MAX, THIS_CALL, Retries, Route
 
 log = logging.getLogger("tenure")
 
-T = TypeVar("T")
-Json = Dict[str, Any]
+Json = dict[str, Any]
 
 # Python imports this codec when it first resolves a host name. If another thread forks during the
 # import, the child inherits half a module, and waits forever for the rest.
@@ -112,7 +102,7 @@ def given(**fields: object) -> Json:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def payload(name: str, value: Union[str, bytes]) -> Json:
+def payload(name: str, value: str | bytes) -> Json:
     """Text or bytes as a field of the API."""
     if isinstance(value, str):
         return {name: value}
@@ -132,7 +122,7 @@ def read_payload(response: Mapping[str, Any], name: str) -> bytes:
 class Renewable(Protocol):
     """What the transport needs to know about a lease, to limit a wait and to schedule renewals."""
 
-    on_end: Optional[Callable[[Renewable], object]]
+    on_end: Callable[[Renewable], object] | None
 
     def check(self) -> None: ...
     def left(self) -> float: ...
@@ -153,10 +143,10 @@ class Core:
 
     def __init__(
         self,
-        members: List[str],
-        read_login: Callable[[], Dict[str, str]],
+        members: list[str],
+        read_login: Callable[[], dict[str, str]],
         tls: ssl.SSLContext,
-        timeout: Optional[float],
+        timeout: float | None,
         namespace: str,
     ) -> None:
         self.members = members
@@ -176,10 +166,10 @@ class Core:
         ignored."""
         self.is_replaced = False
         """A call has reached only another cluster, and ours has not responded since."""
-        self._foreign: Dict[int, str] = {}
+        self._foreign: dict[int, str] = {}
         """The members that last responded as another cluster, with the id of that cluster."""
 
-        self.followers: Set[Following] = set()
+        self.followers: set[Following] = set()
         self.begin()
         _cores.add(self)
 
@@ -189,9 +179,9 @@ class Core:
         self.change_ids = IdAllocator(CHANGES_SPAN)
         self.wait_ids = IdAllocator(WAITS_SPAN)
         self.background = Background(self)
-        self.open_result_reads: Set[object] = set()
+        self.open_result_reads: set[object] = set()
         """A token for each read that waits for a job's result, on a connection of its own."""
-        self._campaigns: Dict[Callable[[], None], bool] = {}
+        self._campaigns: dict[Callable[[], None], bool] = {}
         """The function that stops each running `run_as_leader`, and whether `close` has returned
         without waiting for that call."""
         self._campaigns_mutex = threads.mutex()
@@ -207,7 +197,7 @@ class Core:
 
     # Performing the actions that flows yield.
 
-    def run(self, flow: Flow[T], call: str = "") -> T:
+    def run[T](self, flow: Flow[T], call: str = "") -> T:
         """Runs a flow in this thread. `call` names the call of the user, for errors."""
         threads.refuse_eventlet()
         forks.check_process()
@@ -227,12 +217,12 @@ class Core:
             named(error, call)
             raise
 
-    async def run_async(
+    async def run_async[T](
         self,
         flow: Flow[T],
         call: str = "",
-        http: Optional[AsyncBatcher] = None,
-        slots: Optional[asyncio.Semaphore] = None,
+        http: AsyncBatcher | None = None,
+        slots: asyncio.Semaphore | None = None,
     ) -> T:
         """Runs a flow on the current event loop. If the caller holds one of `slots`, it queues for
         that slot again after each pause, so that endless retries cannot starve other flows."""
@@ -351,8 +341,8 @@ class Core:
         self,
         path: str,
         body: Json,
-        timeout: Optional[Duration] = None,
-        one_try: Optional[float] = None,
+        timeout: Duration | None = None,
+        one_try: float | None = None,
         *,
         retry: bool = True,
         poll: float = 0,
@@ -368,7 +358,7 @@ class Core:
         retries = Retries(self, timeout, timeout, changes=False)
         return self._call(path, body, retries, leads=route)
 
-    def renew_now(self, path: str, body: Json) -> Flow[Tuple[Json, float]]:
+    def renew_now(self, path: str, body: Json) -> Flow[tuple[Json, float]]:
         """Renews a lease once. Returns the response, and the time from which the lease counts."""
         retries = Retries(self, changes=False)
         response = yield from self._call(path, body, retries)
@@ -399,10 +389,10 @@ class Core:
         self,
         path: str,
         body: Json,
-        timeout: Optional[Duration] = None,
+        timeout: Duration | None = None,
         *,
         retry: bool = True,
-        one_try: Optional[float] = None,
+        one_try: float | None = None,
         poll: float = 0,
     ) -> Flow[Json]:
         """Makes a change that happens at most once."""
@@ -431,8 +421,8 @@ class Core:
         body: Json,
         request: Request,
         wait: float,
-        lease: Optional[Renewable] = None,
-        route: Optional[Route] = None,
+        lease: Renewable | None = None,
+        route: Route | None = None,
     ) -> Flow[Json]:
         """Makes a change that may have to wait for other clients, for up to `wait` seconds and only
         while `lease` lasts. If no response comes, the caller must undo it, using the request id.
@@ -446,10 +436,10 @@ class Core:
         path: str,
         body: Json,
         retries: Retries,
-        lease: Optional[Renewable] = None,
+        lease: Renewable | None = None,
         *,
-        leads: Optional[Route] = None,
-        follows: Optional[Route] = None,
+        leads: Route | None = None,
+        follows: Route | None = None,
     ) -> Flow[Json]:
         """Tries one member after another, until one gives a result or a final refusal, or `retries`
         gives up. Raises `LostError` if `lease` is lost before a try."""
@@ -518,7 +508,7 @@ class Core:
             self.is_replaced |= retries.tries_max in (None, len(self.members))
         raise retries.final_error()
 
-    def _encode(self, path: str, body: Json) -> Tuple[str, bytes]:
+    def _encode(self, path: str, body: Json) -> tuple[str, bytes]:
         """Returns the full path and the content of a request."""
         if self.namespace and not _CLUSTER_WIDE.match(path):
             body = {"namespace": self.namespace, **body}
@@ -530,8 +520,8 @@ class Core:
         return f"{path}?{urlencode(query, doseq=True)}", b""
 
     def _interpret(
-        self, reply: ApiResponse, member: int, path: str, retries: Retries, login: Optional[str]
-    ) -> Union[Json, NoResponse]:
+        self, reply: ApiResponse, member: int, path: str, retries: Retries, login: str | None
+    ) -> Json | NoResponse:
         """Returns the call's result, or the reason for another try. Raises a final refusal."""
         response = reply.json()
         cluster = _cluster(response)
@@ -568,7 +558,7 @@ class Core:
             self._login_refresh_due = now() + LOGIN_REFRESH
             self._reload_login()
 
-    def _reload_login(self) -> Optional[str]:
+    def _reload_login(self) -> str | None:
         """Reads the password file again, and returns the login for the next try."""
         with contextlib.suppress(InvalidError):  # The file may be missing while it is replaced.
             self._headers.update(self._read_login())
@@ -588,7 +578,7 @@ class Core:
         source = self.members[member]
         return f"{source} serves another cluster ({cluster}, not {self.cluster}): {_SPLIT}"
 
-    def _choose(self, timeout: float) -> Flow[Optional[NoResponse]]:
+    def _choose(self, timeout: float) -> Flow[NoResponse | None]:
         """Chooses the cluster of this client before its first call. A member that lost its data may
         serve a cluster of its own, so the client chooses the cluster that most members serve, not
         the first to respond. Members that did not respond are asked again, with a longer timeout.
@@ -633,7 +623,7 @@ class Core:
         return _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
 
     def deliver(
-        self, path: str, body: Json, retry_for: float = 0, ends: Optional[Renewable] = None
+        self, path: str, body: Json, retry_for: float = 0, ends: Renewable | None = None
     ) -> Flow[Json]:
         """Makes a change that must reach the server, and is safe to repeat. If no response arrives
         within the timeout and `retry_for`, or if the caller is stopped, retries continue in the
@@ -682,8 +672,8 @@ class Core:
         self,
         path: str,
         body: Json,
-        began: Optional[float] = None,
-        ends: Optional[Renewable] = None,
+        began: float | None = None,
+        ends: Renewable | None = None,
         on_response: Callable[[Json], None] = lambda response: None,
     ) -> None:
         """Like `deliver`, but entirely in the background."""
@@ -724,18 +714,18 @@ class Background:
     def __init__(self, core: Core) -> None:
         self._core = weakref.ref(core)
         self._mutex = threads.mutex()
-        self._loop: Optional[_Loop] = None
-        self._http: Optional[AsyncBatcher] = None
-        self._slots: Optional[asyncio.Semaphore] = None
-        self._tasks: Set[asyncio.Task[Any]] = set()
+        self._loop: _Loop | None = None
+        self._http: AsyncBatcher | None = None
+        self._slots: asyncio.Semaphore | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
 
-        self._new_leases: Dict[Renewable, Flow[None]] = {}
+        self._new_leases: dict[Renewable, Flow[None]] = {}
         self._gathers_until = 0.0
         """Until this time, new leases in `_new_leases` are picked up by an already started task."""
-        self._unfinished: Dict[Callable[[], Flow[None]], Optional[float]] = {}
+        self._unfinished: dict[Callable[[], Flow[None]], float | None] = {}
         """Flows that must finish before the program exits, each with the time at which that wait
         started."""
-        self._pauses: List[threads.Signal] = []
+        self._pauses: list[threads.Signal] = []
 
     def spawn(self, flow: Flow[None]) -> None:
         """Runs a flow until it ends, or until the program ends."""
@@ -762,7 +752,7 @@ class Background:
         lease.on_end = lambda ended: leases.pop(ended, None)
 
     def finish(
-        self, label: str, make: Callable[[], Flow[None]], began: Optional[float] = None
+        self, label: str, make: Callable[[], Flow[None]], began: float | None = None
     ) -> bool:
         """Runs a flow in the background. An exiting program waits briefly for it. Returns false
         if the backlog is full."""
@@ -773,7 +763,7 @@ class Background:
         self._start(self._finish(make))
         return True
 
-    async def _run(self, flow: Flow[None], slots: Optional[asyncio.Semaphore] = None) -> None:
+    async def _run(self, flow: Flow[None], slots: asyncio.Semaphore | None = None) -> None:
         core = self._core()
         if core is None:
             return
@@ -783,7 +773,7 @@ class Background:
         with contextlib.suppress(TenureError), outside_of_work():
             await core.run_async(flow, http=self._http, slots=slots)
 
-    async def _renew_later(self, leases: Dict[Renewable, Flow[None]], due: float) -> None:
+    async def _renew_later(self, leases: dict[Renewable, Flow[None]], due: float) -> None:
         await asyncio.sleep(due - now())
         with self._mutex:
             if leases is self._new_leases:
@@ -871,7 +861,7 @@ class Background:
         start = now()
         core = self._core()
 
-        def has_time(began: Optional[float]) -> bool:
+        def has_time(began: float | None) -> bool:
             return now() < (began or start) + EXIT_TIMEOUT
 
         while any(has_time(began) for began in list(self._unfinished.values())):
@@ -911,10 +901,10 @@ class _Loop(asyncio.SelectorEventLoop):
 _cores: weakref.WeakSet[Core] = weakref.WeakSet()
 # Connections and threads of a parent process. They are never closed: closing them in the child
 # would remove the sockets from the parent's event loop.
-_inherited: List[Any] = []
+_inherited: list[Any] = []
 _exiting = False
 # Maps a core to the core of a test's server. `tenure.testing` sets it during a test.
-redirect: Optional[Callable[[Core], Core]] = None
+redirect: Callable[[Core], Core] | None = None
 
 
 def _before_fork() -> None:
@@ -963,7 +953,7 @@ def _at_exit() -> None:
         core.close()
 
 
-def _end(lease: Optional[Renewable]) -> None:
+def _end(lease: Renewable | None) -> None:
     if lease is not None:
         lease.end("its work has ended")
 
@@ -979,7 +969,7 @@ def named(error: TenureError, call: str) -> None:
         error.args = (str(error.args[0]).replace(THIS_CALL, f"`{call}`", 1),)
 
 
-def _cluster(response: Optional[Json]) -> str:
+def _cluster(response: Json | None) -> str:
     """Returns the id of the cluster that sent a response, or an empty string."""
     header = response.get("header") if response else None
     id = header.get("cluster_id") if isinstance(header, dict) else None

@@ -12,7 +12,8 @@ import ipaddress
 import math
 import os
 import socket
-from typing import Any, Dict, List, Sequence
+from collections.abc import Sequence
+from typing import Any
 
 from . import threads
 from .clock import now
@@ -83,7 +84,7 @@ class Host:
             self.is_pending = False
 
 
-_hosts: Dict[str, Host] = {}
+_hosts: dict[str, Host] = {}
 
 
 def host_named(name: str) -> Host:
@@ -106,7 +107,7 @@ def wait_for_any(hosts: Sequence[Host], timeout: float) -> Flow[None]:
         pause = min(pause * 2, 0.02)
 
 
-def resolve(name: str) -> List[str]:
+def resolve(name: str) -> list[str]:
     found = threads.original(socket, "getaddrinfo")(name, 0, type=socket.SOCK_STREAM)
     return list(dict.fromkeys(address_of(entry[4]) for entry in found))
 

@@ -7,22 +7,22 @@ import functools
 import os
 import re
 import ssl
-from typing import Callable, Dict, Iterator, List, Optional, Sequence, Union
+from collections.abc import Callable, Iterator, Sequence
 
 from .errors import InvalidError
 from .http import locate
 
 
-def addresses(endpoints: Union[str, Sequence[str]]) -> List[str]:
+def addresses(endpoints: str | Sequence[str]) -> list[str]:
     """Returns each endpoint as `host:port`."""
     return [name.rpartition("://")[2].rstrip("/") for name in split_endpoints(endpoints)]
 
 
-def is_allowed(members: List[str], allowed: List[str]) -> bool:
+def is_allowed(members: list[str], allowed: list[str]) -> bool:
     return all(address in allowed for address in addresses(members))
 
 
-def split_endpoints(endpoints: Union[str, Sequence[str]]) -> Iterator[str]:
+def split_endpoints(endpoints: str | Sequence[str]) -> Iterator[str]:
     parts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     return (part.strip() for part in parts if part.strip())
 
@@ -40,8 +40,8 @@ def member_url(endpoint: str, scheme: str) -> str:
 
 
 def login_source(
-    user: Optional[str], password: Optional[str], token: Optional[str]
-) -> Callable[[], Dict[str, str]]:
+    user: str | None, password: str | None, token: str | None
+) -> Callable[[], dict[str, str]]:
     """Returns a function that makes the headers of the login. Each call reads the password file."""
     env = {name: value for name, value in os.environ.items() if name.startswith("TENURE_")}
     if token and (user or password):
@@ -52,8 +52,8 @@ def login_source(
 
 
 def _login_headers(
-    user: Optional[str], password: Optional[str], token: Optional[str], env: Dict[str, str]
-) -> Dict[str, str]:
+    user: str | None, password: str | None, token: str | None, env: dict[str, str]
+) -> dict[str, str]:
     if not token:
         user = user or env.get("TENURE_USER")
     if token:
@@ -80,7 +80,7 @@ def _login_headers(
     return {"authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
 
 
-def tls_context(cacert: Optional[str], cert: Optional[str], key: Optional[str]) -> ssl.SSLContext:
+def tls_context(cacert: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=cacert)
         context.set_alpn_protocols(["http/1.1"])

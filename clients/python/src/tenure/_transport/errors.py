@@ -14,8 +14,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
+from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, List, Mapping, Optional, Union
+from typing import Any
 
 from .clock import Duration
 
@@ -52,9 +53,9 @@ class RetryableError(TenureError):
     seconds, which can be up to 366 days, or else after the queue's backoff. An invalid delay is
     logged and ignored."""
 
-    delay: Optional[float] = None
+    delay: float | None = None
 
-    def __init__(self, *args: object, delay: Optional[Duration] = None) -> None:
+    def __init__(self, *args: object, delay: Duration | None = None) -> None:
         super().__init__(*args)
         seconds = _read_delay(delay)
         # A negative delay can be computed from a time that has passed.
@@ -68,12 +69,12 @@ class Snooze(RetryableError):
 
     In the work of a step or of `once`, it also reports that this work has done nothing."""
 
-    def __init__(self, delay: Optional[Duration] = None) -> None:
+    def __init__(self, delay: Duration | None = None) -> None:
         seconds = _read_delay(delay)
         super().__init__(delay, delay=None if seconds is None else max(seconds, 0))
 
 
-def _read_delay(delay: Optional[Duration]) -> Optional[float]:
+def _read_delay(delay: Duration | None) -> float | None:
     """Never raises, because that error would leave the outcome of the work unknown."""
     if delay is None:
         return None
@@ -118,7 +119,7 @@ class FailedError(TenureError):
         self,
         key: str,
         status: int,
-        output: Optional[bytes],
+        output: bytes | None,
         type: str = "",
         code: str = "",
         step: str = "",
@@ -156,7 +157,7 @@ class FailedError(TenureError):
 class JobFailedError(TenureError):
     """A job has no result, because it is dead or cancelled. Some of its steps may be done."""
 
-    def __init__(self, id: str, state: str, last_error: str, key: Optional[str] = None) -> None:
+    def __init__(self, id: str, state: str, last_error: str, key: str | None = None) -> None:
         super().__init__(id, state, last_error)
         self.id = id
         self.key = key
@@ -180,7 +181,7 @@ class RefusedError(TenureError):
         self.detail: str = problem.get("detail", "")
         self.facts: Mapping[str, str] = problem.get("facts", {})
         """Details of the refusal, such as `holder` and `token`."""
-        self.current: Optional[Mapping[str, Any]] = problem.get("current")
+        self.current: Mapping[str, Any] | None = problem.get("current")
         """For a `ConflictError` about a key: the current key."""
         self.retryable: bool = problem.get("retryable", False)
         self.retry_after: float = int(problem.get("retry_after_ms", 0)) / 1000
@@ -350,15 +351,15 @@ def describe(error: BaseException, limit: int = 256) -> str:
     return text[:limit].encode(errors="replace").decode()
 
 
-def describe_job(id: str, key: Optional[str]) -> str:
+def describe_job(id: str, key: str | None) -> str:
     """Names a job in logs and errors. People search for its key."""
     return f"job {id} (key `{key}`)" if key else f"job {id}"
 
 
-def command_line(namespace: str, verbs: str, *names: str, **flags: Union[str, bool]) -> str:
+def command_line(namespace: str, verbs: str, *names: str, **flags: str | bool) -> str:
     """A command of `tenure` for logs and errors, which people paste into a shell. A flag that is
     `True` has no value, and an empty one is left out."""
-    options: List[str] = []
+    options: list[str] = []
     for name, value in {**flags, "namespace": namespace}.items():
         flag = "--" + name.replace("_", "-")
         if value is True:

@@ -13,30 +13,19 @@ import functools
 import inspect
 import json
 import types
+from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
-    Coroutine,
-    Dict,
-    Generator,
-    Optional,
-    TypeVar,
-    Union,
+    Concatenate,
     cast,
 )
 
 from .errors import InvalidError
 
 if TYPE_CHECKING:
-    from typing_extensions import Concatenate, ParamSpec
-
     from .core import Core
-
-    P = ParamSpec("P")
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -48,7 +37,7 @@ class ApiRequest:
     timeout: float
     may_join: bool = False
     """Whether the call may be sent in a batch with other calls."""
-    is_obsolete: Optional[Callable[[], bool]] = None
+    is_obsolete: Callable[[], bool] | None = None
     """Polled while the member is silent. Once it is true, the try ends with `OBSOLETE`."""
 
 
@@ -70,11 +59,11 @@ class ApiResponse:
     body: object
     """The raw bytes, or the parsed JSON if the call was part of a batch."""
 
-    def json(self) -> Optional[Dict[str, Any]]:
+    def json(self) -> dict[str, Any] | None:
         """The body, if it is a JSON object."""
         try:
             parsed = json.loads(self.body.decode()) if isinstance(self.body, bytes) else self.body
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         return parsed if isinstance(parsed, dict) else None
 
@@ -92,13 +81,13 @@ class NoResponse:
 
 OBSOLETE = NoResponse("the member did not respond", sent=True)
 
-Reply = Union[ApiResponse, NoResponse]
-Action = Union[ApiRequest, Pause, Do]
+Reply = ApiResponse | NoResponse
+Action = ApiRequest | Pause | Do
 # An `ApiRequest` action results in a `Reply`, and a `Do` action in the function's return value.
-Flow = Generator[Action, object, T]
+type Flow[T] = Generator[Action, object, T]
 
 
-def has_run(result: T) -> T:
+def has_run[T](result: T) -> T:
     """Returns the result of the user's function. Raises `InvalidError` for a coroutine or a
     generator, whose code has not run yet."""
     if isinstance(result, _UNSTARTED):
@@ -142,10 +131,9 @@ class Handle(Redirectable):
         return f"<{type(self).__name__} {self.name}>"
 
 
-S = TypeVar("S", bound=HasCore)
-
-
-def blocking(flow: Callable[Concatenate[S, P], Flow[T]]) -> Callable[Concatenate[S, P], T]:
+def blocking[S: HasCore, **P, T](
+    flow: Callable[Concatenate[S, P], Flow[T]],
+) -> Callable[Concatenate[S, P], T]:
     """Returns a method that runs the flow in the thread of its caller."""
 
     def method(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -154,7 +142,7 @@ def blocking(flow: Callable[Concatenate[S, P], Flow[T]]) -> Callable[Concatenate
     return cast("Callable[Concatenate[S, P], T]", _described(method, flow))
 
 
-def awaiting(
+def awaiting[S: HasCore, **P, T](
     flow: Callable[Concatenate[S, P], Flow[T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
     """Returns a coroutine method that runs the flow on the current event loop."""

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Any, Optional
+from typing import Any
 
 from .errors import InvalidError
 
 _USE_LAZY_APPS = "start uWSGI with `--lazy-apps`, or put `lazy-apps = true` into its configuration"
 
 # The process whose calls have used the state of the clients.
-_caller: Optional[int] = None
+_caller: int | None = None
 
 
 def check_process() -> None:

@@ -20,19 +20,10 @@ import select
 import socket
 import ssl
 from collections import defaultdict, deque
+from collections.abc import Mapping
 from typing import (
     Any,
-    Coroutine,
-    DefaultDict,
-    Deque,
-    Dict,
-    Generic,
-    Mapping,
     NamedTuple,
-    Optional,
-    Tuple,
-    TypeVar,
-    Union,
     cast,
 )
 from urllib.parse import quote, urlsplit
@@ -41,8 +32,6 @@ from .clock import monotonic, now
 from .dns import REFRESH_AFTER, RETRY_AFTER, Host, address_of, host_named
 from .flows import OBSOLETE, ApiRequest, NoResponse, Reply
 from .http_messages import BadRequest, BadResponse, ResponseParser, encode_request
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT = 1.0
 # Routers forget idle connections without notice, so older ones are not used again.
@@ -63,7 +52,7 @@ class Origin(NamedTuple):
 
 
 @functools.lru_cache(maxsize=256)
-def locate(url: str) -> Tuple[Origin, str, bytes]:
+def locate(url: str) -> tuple[Origin, str, bytes]:
     """Returns the member, the `host` header and the escaped path. Raises `ValueError`."""
     parts = urlsplit(url)
     if not parts.hostname or parts.port is None:
@@ -78,7 +67,7 @@ def host_of(url: str) -> Host:
     return host_named(locate(url)[0].host)
 
 
-def _encode(request: ApiRequest, headers: Mapping[str, str]) -> Union[bytes, NoResponse]:
+def _encode(request: ApiRequest, headers: Mapping[str, str]) -> bytes | NoResponse:
     """Returns the bytes to send, unless the request would not be valid HTTP."""
     _, host, path = locate(request.url)
     try:
@@ -87,10 +76,8 @@ def _encode(request: ApiRequest, headers: Mapping[str, str]) -> Union[bytes, NoR
         return NoResponse(str(error), sent=False, is_outage=False)
 
 
-C = TypeVar("C", socket.socket, "Connection")
-
 # When a request to each address last failed.
-_failed_at: Dict[Origin, float] = {}
+_failed_at: dict[Origin, float] = {}
 
 
 def retire_connections(url: str) -> None:
@@ -98,16 +85,16 @@ def retire_connections(url: str) -> None:
     _failed_at[locate(url)[0]] = now()
 
 
-class Pool(Generic[C]):
+class Pool[C: (socket.socket, Connection)]:
     """A pool of idle connections. It needs no mutex, because each deque operation is atomic. A
     mutex could be left locked by a fork or a signal."""
 
     def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext) -> None:
         self._headers, self._tls = headers, tls
-        self._idle: DefaultDict[Origin, Deque[Tuple[C, float]]] = defaultdict(deque)
+        self._idle: defaultdict[Origin, deque[tuple[C, float]]] = defaultdict(deque)
         self._is_closed = False
 
-    def _take(self, origin: Origin) -> Optional[C]:
+    def _take(self, origin: Origin) -> C | None:
         """Returns an idle connection that the member has not closed. A request on a closed
         connection would have an unknown outcome."""
         idle = self._idle[origin]
@@ -139,7 +126,7 @@ class Pool(Generic[C]):
                     idle.pop()[0].close()
 
 
-def _has_moved(origin: Origin, connection: Union[socket.socket, Connection]) -> bool:
+def _has_moved(origin: Origin, connection: socket.socket | Connection) -> bool:
     """Whether the connection leads to an address that the host no longer has."""
     host = host_named(origin.host)
     if host.is_address:
@@ -226,7 +213,7 @@ class Http(Pool[socket.socket]):
             else:
                 connection.close()
 
-    def connect(self, origin: Origin, timeout: float) -> Union[socket.socket, NoResponse]:
+    def connect(self, origin: Origin, timeout: float) -> socket.socket | NoResponse:
         """Returns an idle or a new connection, for `send_on`."""
         connection = self._take(origin)
         if connection is not None:
@@ -265,14 +252,14 @@ def _write(connection: socket.socket, request: bytes) -> bool:
         while rest:
             # Send in pieces, because with TLS the timeout applies to a whole `send` call.
             rest = rest[connection.send(rest[:65536]) :]
-    except socket.timeout:
+    except TimeoutError:
         raise
     except OSError:
         return False
     return True
 
 
-def _receive(connection: socket.socket, request: ApiRequest) -> Optional[bytes]:
+def _receive(connection: socket.socket, request: ApiRequest) -> bytes | None:
     """Returns the next bytes, or `None` if the request has become obsolete. This polls, because
     under gevent, another thread cannot safely interrupt a read."""
     if request.is_obsolete is None:
@@ -283,7 +270,7 @@ def _receive(connection: socket.socket, request: ApiRequest) -> Optional[bytes]:
     while True:
         try:
             return connection.recv(65536)
-        except socket.timeout:
+        except TimeoutError:
             if monotonic() >= deadline:
                 raise
         if request.is_obsolete():
@@ -294,8 +281,8 @@ class Connection(asyncio.Protocol):
     """A connection of an event loop."""
 
     def __init__(self) -> None:
-        self._transport: Optional[asyncio.Transport] = None
-        self._reply: Optional[asyncio.Future[Reply]] = None
+        self._transport: asyncio.Transport | None = None
+        self._reply: asyncio.Future[Reply] | None = None
         self._received = 0
         self.is_reusable = False
 
@@ -308,10 +295,10 @@ class Connection(asyncio.Protocol):
         if isinstance(data, NoResponse):
             return data
 
-        def progress() -> Tuple[int, int]:
+        def progress() -> tuple[int, int]:
             return self._received, transport.get_write_buffer_size()
 
-        def check(before: Tuple[int, int]) -> None:
+        def check(before: tuple[int, int]) -> None:
             if self._transport is None or progress() == before:
                 self._end(NoResponse("timed out", sent=True))
             else:
@@ -354,7 +341,7 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> None:
         self.data_received(b"")
 
-    def connection_lost(self, error: Optional[Exception]) -> None:
+    def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         if error is not None:
             self._end(_no_response(error, sent=True))
@@ -393,7 +380,7 @@ class AsyncHttp(Pool[Connection]):
             else:
                 connection.close()
 
-    async def connect(self, origin: Origin, timeout: float) -> Union[Connection, NoResponse]:
+    async def connect(self, origin: Origin, timeout: float) -> Connection | NoResponse:
         """Returns an idle or a new connection, for `send_on` or `put_back`."""
         connection = self._take(origin)
         if connection is not None:
@@ -415,26 +402,16 @@ class AsyncHttp(Pool[Connection]):
     async def _open(self, origin: Origin, address: str, timeout: float) -> Connection:
         loop, connection = asyncio.get_running_loop(), Connection()
         tls, name = (self._tls, origin.host) if origin.is_secure else (None, None)
-        opening = loop.create_connection(
-            lambda: connection, address, origin.port, ssl=tls, server_hostname=name
-        )
         try:
             # The TLS handshake gets as much time as the TCP handshake.
-            await _within(timeout * 2 if tls else timeout, opening)
+            async with asyncio.timeout(timeout * 2 if tls else timeout):
+                await loop.create_connection(
+                    lambda: connection, address, origin.port, ssl=tls, server_hostname=name
+                )
+        except TimeoutError:
+            connection.close()
+            raise TimeoutError("timed out") from None  # The error of asyncio has no text.
         except BaseException:
             connection.close()
             raise
         return connection
-
-
-async def _within(timeout: float, work: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.wait_for`, which can lose a cancellation before Python 3.12."""
-    task = asyncio.ensure_future(work)
-    # Marks a failure as seen, or asyncio would log it after the caller has left.
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())
-    try:
-        if not (await asyncio.wait([task], timeout=timeout))[0]:
-            raise TimeoutError("timed out")
-        return task.result()
-    finally:
-        task.cancel()

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Mapping
 from types import SimpleNamespace
-from typing import Dict, Mapping, Optional, Tuple
 
 import h11
 
@@ -52,7 +52,7 @@ def encode_request(host: str, path: bytes, headers: Mapping[str, str], body: byt
 
 
 @functools.lru_cache(maxsize=256)
-def _encode_head(method: str, path: bytes, fields: Tuple[Tuple[str, str], ...]) -> bytes:
+def _encode_head(method: str, path: bytes, fields: tuple[tuple[str, str], ...]) -> bytes:
     """Checks and encodes the request line and the headers, without the empty line after them."""
     try:
         request = h11.Request(method=method, target=path, headers=list(fields))
@@ -67,11 +67,11 @@ class ResponseParser:
     def __init__(self) -> None:
         self.keeps_alive = False
         """The response is complete, and the connection can carry another request."""
-        self._protocol: Optional[h11.Connection] = None
+        self._protocol: h11.Connection | None = None
         self._status = 0
         self._body = bytearray()
 
-    def feed(self, data: bytes) -> Optional[ApiResponse]:
+    def feed(self, data: bytes) -> ApiResponse | None:
         """Returns the response once it is complete. Empty `data` is the end of the connection.
         Raises `BadResponse`."""
         if self._protocol is None:
@@ -94,7 +94,7 @@ class ResponseParser:
             raise BadResponse("the server closed the connection without a complete response")
         return None
 
-    def _read_events(self, protocol: h11.Connection) -> Optional[ApiResponse]:
+    def _read_events(self, protocol: h11.Connection) -> ApiResponse | None:
         while (event := protocol.next_event()) is not h11.NEED_DATA:
             if type(event) is h11.Response:
                 self._status = event.status_code
@@ -113,7 +113,7 @@ class ResponseParser:
         return None
 
 
-def _parse_whole(data: bytes) -> Optional[ApiResponse]:
+def _parse_whole(data: bytes) -> ApiResponse | None:
     """Parses `data` with httptools. Returns `None` unless it is exactly one valid response that has
     a body of a declared length, and leaves its connection open."""
     head, separator, body = data.partition(b"\r\n\r\n")
@@ -123,11 +123,11 @@ def _parse_whole(data: bytes) -> Optional[ApiResponse]:
 
     # The callback must not be Python code. A signal handler could run in it, and httptools would
     # turn that handler's `KeyboardInterrupt` or `SystemExit` into a parse error.
-    headers: Dict[bytes, bytes] = {}
+    headers: dict[bytes, bytes] = {}
     parser = httptools.HttpResponseParser(SimpleNamespace(on_header=headers.__setitem__))
     try:
         parser.feed_data(head + separator)
-    except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+    except httptools.HttpParserError, httptools.HttpParserUpgrade:
         return None
 
     status = parser.get_status_code()

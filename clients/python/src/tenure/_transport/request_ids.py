@@ -10,7 +10,7 @@ A number is never used for two changes, and a response that may still be needed 
 from __future__ import annotations
 
 import secrets
-from typing import Any, Dict, Optional
+from typing import Any
 
 from .threads import mutex
 
@@ -25,7 +25,7 @@ class Series:
     def __init__(self) -> None:
         self.id = str(secrets.randbits(64))
         self.next = 1
-        self.open: Dict[int, None] = {}
+        self.open: dict[int, None] = {}
         """The open numbers, oldest first."""
 
     def oldest(self) -> int:
@@ -44,7 +44,7 @@ class Request:
         seq = str(self._number)
         oldest = str(series.oldest())
         self.name = f"{series.id}-{seq}"
-        self.meta: Dict[str, Any] = {
+        self.meta: dict[str, Any] = {
             "series": {"series": series.id, "seq": seq, "acked_below": oldest}
         }
 
@@ -58,7 +58,7 @@ class IdAllocator:
 
     def __init__(self, span: int) -> None:
         self._span = span
-        self._series: Optional[Series] = None
+        self._series: Series | None = None
         """Created on first use, which may follow a fork without hooks: see `forks.py`."""
         self._mutex = mutex()
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 import logging
 import math
 import random
-from typing import TYPE_CHECKING, Any, Callable, Dict, List, Optional, Sequence
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
 
 from .clock import Duration, now
 from .context import BegunWork, current_context, wait_left
@@ -48,7 +49,7 @@ class Route:
     lock that is still held, but a renewal can."""
 
     def __init__(self) -> None:
-        self._departures: Dict[int, int] = {}
+        self._departures: dict[int, int] = {}
         """How often the renewals have left or bypassed each member that a wait has used."""
 
     def use(self, member: int) -> None:
@@ -74,11 +75,11 @@ class Retries:
     def __init__(
         self,
         core: Core,
-        timeout: Optional[Duration] = None,
-        one_try: Optional[float] = None,
+        timeout: Duration | None = None,
+        one_try: float | None = None,
         *,
         changes: bool,
-        tries_max: Optional[int] = None,
+        tries_max: int | None = None,
         wait: float = 0,
         poll: float = 0,
         creates_session: bool = False,
@@ -111,11 +112,11 @@ class Retries:
         self.count = 0
         """How many tries have failed."""
         self.try_began = self._began
-        self._first_sent: Optional[float] = None
+        self._first_sent: float | None = None
         """When the first try began that may have been applied."""
         self._tries_since_outage = math.inf
         self.reason = "the timeout was over before the first try"
-        self.store_refusal: Optional[Dict[str, Any]] = None
+        self.store_refusal: dict[str, Any] | None = None
         self._tls_refusal = ""
 
     def wait_for_lookup(self) -> Flow[None]:
@@ -180,7 +181,7 @@ class Retries:
             self._pause = min(self._pause * 2, PAUSE_MAX)
             self._charge()
 
-    def refusal(self, problem: Dict[str, Any]) -> TenureError:
+    def refusal(self, problem: dict[str, Any]) -> TenureError:
         if self._may_have_changed() and problem["code"] in _INCONCLUSIVE:
             problem["outcome"] = "unknown"
         return refused(problem)
@@ -223,13 +224,13 @@ class Retries:
         if not self._has_own_timeout:
             self._lookup_time = min(now() - self._began, LOOKUP_WAIT_MAX)
 
-    def _enclosing_work(self) -> List[BegunWork]:
+    def _enclosing_work(self) -> list[BegunWork]:
         """Looks the work up each time, because the calling task may outlive it."""
         if self._has_own_timeout or not self.count:
             return []
         return current_context().begun_work(self._core)
 
-    def _outage_wait_left(self, works: List[BegunWork]) -> float:
+    def _outage_wait_left(self, works: list[BegunWork]) -> float:
         if self._tries_since_outage >= len(self._core.members):
             return 0
 

@@ -18,11 +18,10 @@ import select
 import selectors
 import sys
 import threading
-from typing import Any, Callable, Coroutine, Dict, Generic, List, Optional, Tuple, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from .errors import InvalidError
-
-T = TypeVar("T")
 
 
 def _gevent() -> Any:
@@ -77,7 +76,7 @@ class Signal:
 
 
 # The inboxes of the native threads that have no work, by process id.
-_idle: Dict[int, List[Any]] = {}
+_idle: dict[int, list[Any]] = {}
 
 
 def start(work: Callable[[], None]) -> Signal:
@@ -125,7 +124,7 @@ def in_thread(work: Callable[[], object]) -> asyncio.Future[None]:
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 
-    def resolve(failure: Optional[Exception]) -> None:
+    def resolve(failure: Exception | None) -> None:
         if ended.done():
             return
         if failure is None:
@@ -147,7 +146,7 @@ def in_thread(work: Callable[[], object]) -> asyncio.Future[None]:
     return ended
 
 
-class Notifier(Generic[T]):
+class Notifier[T]:
     """Passes values to a callback of the user, in order and one at a time, without waiting for it.
     A slow callback skips to the newest value.
 
@@ -157,7 +156,7 @@ class Notifier(Generic[T]):
     def __init__(self, callback: Callable[[T], None]) -> None:
         self._callback = callback
         self._mutex = mutex()
-        self._pending: List[T] = []
+        self._pending: list[T] = []
         self._is_running = False
 
         self._start: Callable[[Callable[[], None]], object] = start
@@ -188,7 +187,7 @@ class Notifier(Generic[T]):
                 raise
 
 
-class LoopNotifier(Generic[T]):
+class LoopNotifier[T]:
     """Like `Notifier`, but each call is a task of the event loop that created the notifier. Once
     that loop is closed, the values go to `fallback`."""
 
@@ -198,8 +197,8 @@ class LoopNotifier(Generic[T]):
         self._callback = callback
         self._fallback = fallback
         self._loop = asyncio.get_running_loop()
-        self._pending: List[T] = []
-        self._task: Optional[asyncio.Task[None]] = None
+        self._pending: list[T] = []
+        self._task: asyncio.Task[None] | None = None
 
     def notify(self, value: T) -> None:
         try:
@@ -228,7 +227,7 @@ def selector() -> selectors.BaseSelector:
 class _PollSelector(selectors.SelectSelector):
     """gevent's own selector is tied to the thread that registers the first socket."""
 
-    def select(self, timeout: Optional[float] = None) -> List[Tuple[selectors.SelectorKey, int]]:
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         poll, keys = select.poll(), self.get_map()
         flags = {selectors.EVENT_READ: select.POLLIN, selectors.EVENT_WRITE: select.POLLOUT}
         for key in keys.values():

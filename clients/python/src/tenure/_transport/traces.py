@@ -11,7 +11,7 @@ of its caller, so the renewals of a lock would otherwise belong to the wait for 
 from __future__ import annotations
 
 import logging
-from typing import Any, Dict, Literal, Optional
+from typing import Any, Literal
 
 from .core import Json
 from .errors import JobTimeoutError, describe
@@ -41,10 +41,10 @@ class Span:
         name: str,
         attributes: Json,
         kind: Literal["INTERNAL", "PRODUCER", "CONSUMER"] = "INTERNAL",
-        carrier: Optional[Dict[str, str]] = None,
+        carrier: dict[str, str] | None = None,
     ) -> None:
         """With a `carrier`, the parent is the context in it, and never the current span."""
-        self._span: Optional[trace.Span] = None
+        self._span: trace.Span | None = None
         if _tracer is None:
             return
         try:
@@ -69,7 +69,7 @@ class Span:
         """Returns a new job that carries the context of this span."""
         return job if self._span is None else _inject(job, trace.set_span_in_context(self._span))
 
-    def end(self, error: Optional[BaseException] = None) -> None:
+    def end(self, error: BaseException | None = None) -> None:
         span, self._span = self._span, None
         if span is None:
             return
@@ -84,7 +84,7 @@ class Span:
     def __enter__(self) -> Span:
         return self
 
-    def __exit__(self, kind: object, error: Optional[BaseException], traceback: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.end(error)
 
 
@@ -92,7 +92,7 @@ class _Current:
     """Unlike `trace.use_span`, this leaves errors alone. A `contextmanager` assigns to their
     traceback, which fails for a frozen dataclass."""
 
-    def __init__(self, span: Optional[trace.Span]) -> None:
+    def __init__(self, span: trace.Span | None) -> None:
         self._span = span
 
     def __enter__(self) -> None:
@@ -109,7 +109,7 @@ def send_span(queue: str) -> Span:
 
 
 def process_span(
-    queue: str, id: str, key: Optional[str], attempt: int, carrier: Dict[str, str]
+    queue: str, id: str, key: str | None, attempt: int, carrier: dict[str, str]
 ) -> Span:
     attributes = {"messaging.message.id": id, "tenure.job.attempt": attempt}
     if key:
@@ -118,7 +118,7 @@ def process_span(
     return Span(f"process {queue}", attributes, "CONSUMER", carrier)
 
 
-def carrier_of(job: Json) -> Dict[str, str]:
+def carrier_of(job: Json) -> dict[str, str]:
     """The trace context of a job that the server has delivered."""
     return {field: job[field] for field in _FIELDS if job.get(field)}
 
@@ -142,9 +142,9 @@ def _inject_all(part: Any) -> Any:
     return {field: _inject_all(value) for field, value in part.items()}
 
 
-def _inject(job: Json, source: Optional[context.Context] = None) -> Json:
+def _inject(job: Json, source: context.Context | None = None) -> Json:
     """Adds as much of a context as fits beside the headers, unless the job has its own."""
-    carrier: Dict[str, str] = {}
+    carrier: dict[str, str] = {}
     try:
         _W3C.inject(carrier, source)
         if not carrier or any(field in job for field in _FIELDS):

@@ -14,6 +14,7 @@ its work was done. The next request is refused with 409, unless `on_unknown` is 
 
 from __future__ import annotations
 
+import annotationlib
 import asyncio
 import base64
 import contextlib
@@ -26,8 +27,9 @@ import secrets
 import sys
 import typing
 import uuid
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar, Union, cast
+from typing import Any, cast
 
 from .._once.foreign_errors import ended_other_work, releases_key
 from .._once.keys import is_made_by_mistake
@@ -69,9 +71,8 @@ from .routes import check_handler
 
 log = logging.getLogger("tenure")
 
-F = TypeVar("F", bound=Callable[..., Any])
 # A request body, or the fields of a form that was already parsed.
-Content = Union[bytes, List[Field]]
+Content = bytes | list[Field]
 
 # How long a retry waits by default, unless it would occupy a scarce thread or process.
 WAIT = 10.0
@@ -99,7 +100,7 @@ BLOCKS_LOOP = (
 WSGI_WAITERS_MAX = 4
 
 # The retries that occupy a thread while they wait, oldest first.
-_waiters: List[Call] = []
+_waiters: list[Call] = []
 
 
 @dataclass
@@ -108,16 +109,16 @@ class Rule:
 
     client: HasCore
     caller: Any
-    key: Union[str, Callable[[Any], object], None]
-    service: Union[str, Callable[[Any], object], None]
+    key: str | Callable[[Any], object] | None
+    service: str | Callable[[Any], object] | None
     ttl: Duration
-    wait: Optional[Duration]
+    wait: Duration | None
     retention: Duration
     key_retention: Duration
     max_body: int
-    on_unknown: Optional[str]
+    on_unknown: str | None
     settle: Any
-    profile: Optional[str]
+    profile: str | None
 
     def __post_init__(self) -> None:
         """Checks the options, fills in their defaults, and prepares the frameworks."""
@@ -166,7 +167,7 @@ class Rule:
         BodyCopy.has_custom_keys |= self.key is not None
         install()
 
-    def __call__(self, handler: F) -> F:
+    def __call__[F: Callable[..., Any]](self, handler: F) -> F:
         install()  # The framework may have been imported after this decorator was created.
         check_handler(handler)
 
@@ -181,19 +182,20 @@ class Rule:
             return await call.core.run_async(call.serve(is_async=True))
 
         served: Any = functools.update_wrapper(
-            serve_async if _is_async(handler) else serve, handler
+            serve_async if inspect.iscoroutinefunction(handler) else serve, handler
         )
         served.__signature__ = self._signature(handler)
         return cast(F, served)
 
     def _signature(self, handler: Callable[..., Any]) -> inspect.Signature:
         """The handler's signature, with the parameters that make FastAPI pass what we need."""
-        signature = inspect.signature(handler)
+        # Annotations may use names that are imported only for type checkers.
+        signature = inspect.signature(handler, annotation_format=annotationlib.Format.FORWARDREF)
         try:
             # Resolve annotations here, because a framework may look up their names in the wrong
             # module.
             hints = typing.get_type_hints(handler, include_extras=True)
-        except (NameError, TypeError):
+        except NameError, TypeError:
             hints = {}
         parameters = [
             one.replace(annotation=hints.get(name, one.annotation))
@@ -227,11 +229,6 @@ def _service_from_environment() -> str:
             f"service has run under that name, pass `service={name!r}` instead"
         )
     return name
-
-
-def _is_async(function: object) -> bool:
-    # Before Python 3.12, Django marks the views of async classes with this attribute.
-    return inspect.iscoroutinefunction(function) or hasattr(function, "_is_coroutine")
 
 
 def _is_of_ninja(signature: inspect.Signature) -> bool:
@@ -271,7 +268,7 @@ class Call:
     """One call of a decorated handler."""
 
     def __init__(
-        self, rule: Rule, handler: Any, args: Tuple[Any, ...], options: Dict[str, Any]
+        self, rule: Rule, handler: Any, args: tuple[Any, ...], options: dict[str, Any]
     ) -> None:
         self.rule = rule
         self.handler = handler
@@ -297,8 +294,12 @@ class Call:
         if asyncio._get_running_loop() is None:
             return False
         if isinstance(self.adapter, Django):
-            return _is_async(getattr(self.adapter.request.resolver_match, "func", None))
-        return _is_async(inspect.unwrap(self.handler, stop=_is_async))
+            return inspect.iscoroutinefunction(
+                getattr(self.adapter.request.resolver_match, "func", None)
+            )
+        return inspect.iscoroutinefunction(
+            inspect.unwrap(self.handler, stop=inspect.iscoroutinefunction)
+        )
 
     def serve(self, is_async: bool) -> Flow[Any]:
         """Runs the handler, or returns a replay or an error instead."""
@@ -415,7 +416,7 @@ class Call:
         is_async = inspect.isasyncgenfunction(inspect.unwrap(self.handler, stop=_yields))
         return async_items() if is_async else items()
 
-    def _admit(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[Response]]:
+    def _admit(self, adapter: Adapter, exchange: Exchange) -> Flow[Response | None]:
         """Returns the response to a request that must not run. Otherwise the exchange has an
         attempt afterwards, unless the request has no key and needs none."""
         rule = self.rule
@@ -482,7 +483,7 @@ class Call:
             return refusal(UnavailableError("the request was cancelled before its handler began"))
         return None
 
-    def _parse_key(self, raw_key: object, caller: Optional[str]) -> str:
+    def _parse_key(self, raw_key: object, caller: str | None) -> str:
         """Raises `ValueError` if the key is malformed, or if unrelated requests could share it."""
         key = key_in(str(raw_key))
         if self.rule.key is not None and is_made_by_mistake(key):
@@ -515,7 +516,7 @@ class Call:
 
     def _begin_or_settle(
         self, adapter: Adapter, exchange: Exchange, body: Json
-    ) -> Flow[Union[Attempt, Json]]:
+    ) -> Flow[Attempt | Json]:
         def ask(attempt: UnknownAttempt) -> Flow[object]:
             settle = functools.partial(self.rule.settle, attempt)
             function = adapter.off_loop(settle) if self.is_async else settle
@@ -532,7 +533,7 @@ class Call:
 
     def _begin(
         self, adapter: Adapter, exchange: Exchange, label: str, body: Json
-    ) -> Flow[Union[Attempt, Json]]:
+    ) -> Flow[Attempt | Json]:
         """Waits while another request has the key. If too many threads wait, the oldest retry gives
         up, because its client has most likely disconnected."""
         wait = self.rule.wait_seconds
@@ -598,7 +599,7 @@ class Call:
             return content
         return key_in_json(content, source) if isinstance(content, bytes) else None
 
-    def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[str]]:
+    def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Flow[str | None]:
         """Returns the caller's id as text, or `None` if the request has no known caller."""
         caller = self.caller
         if not self.has_caller:
@@ -619,7 +620,7 @@ class Call:
         text = str(caller)
         return None if is_placeholder(text) or is_made_by_mistake(text) else text
 
-    def _read_service(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[str]]:
+    def _read_service(self, adapter: Adapter, exchange: Exchange) -> Flow[str | None]:
         """Returns the name of the service, or `None` if its function gives none."""
         service = self.rule.service
         name = (yield from self._read(adapter, exchange, service)) if callable(service) else service
@@ -629,7 +630,7 @@ class Call:
         log.error("a request is refused, because `service` must return a name, and not %r", name)
         return None
 
-    def _read_content(self, adapter: Adapter, exchange: Exchange) -> Flow[Union[Content, Response]]:
+    def _read_content(self, adapter: Adapter, exchange: Exchange) -> Flow[Content | Response]:
         """Reads the body, and leaves it for the handler to read."""
         request = adapter.request
         limit = self.rule.max_body

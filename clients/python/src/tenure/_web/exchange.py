@@ -14,7 +14,8 @@ import hashlib
 import logging
 import re
 import threading
-from typing import Any, Callable, Generator, Iterable, Iterator, List, Literal, Optional, Set, Tuple
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any, Literal
 
 from .._once.results import RESULT_BYTES_MAX, encode
 from .._once.settle import Done
@@ -73,7 +74,7 @@ def effect_key() -> str:
     return exchange.effect_key
 
 
-def current_exchange() -> Optional[Exchange]:
+def current_exchange() -> Exchange | None:
     request = current_context().request
     return request if isinstance(request, Exchange) else None
 
@@ -87,7 +88,7 @@ class Exchange(RunningWork):
         self.is_finished = False
         self.did_nothing = False
         """True if the handler has raised `RetryableError`."""
-        self.handler_error: Optional[Literal["uncaught", "in-flight"]] = None
+        self.handler_error: Literal["uncaught", "in-flight"] | None = None
         """Set if the handler has raised anything but an HTTP exception of its framework."""
         self.has_returned_conflict = False
         """True if the handler has returned a response object with the status 409."""
@@ -98,20 +99,20 @@ class Exchange(RunningWork):
         self.response_owner = ""
         """Stored with the response, unless it is empty: see `owner_of`."""
 
-        self.replay: Optional[Response] = None
+        self.replay: Response | None = None
         """The stored response to send to the client, if this request is a replay."""
-        self.head: Optional[Response] = None
+        self.head: Response | None = None
         """The status and the headers that the application has sent."""
-        self.length: Optional[int] = None
+        self.length: int | None = None
         """The size of the body, if it is known in advance."""
 
-        self.attempt: Optional[Tuple[Core, Attempt]] = None
-        self.begun: Optional[BegunWork] = None
+        self.attempt: tuple[Core, Attempt] | None = None
+        self.begun: BegunWork | None = None
         self._outcome = self._key = self._error = ""
         self._body = bytearray()
         self._size = 0
         self._hash = hashlib.sha256()
-        self._uncommitted: Set[object] = set()
+        self._uncommitted: set[object] = set()
         self._is_superseded = False
         # Guards the exchange, because a handler in a thread may outlive its request.
         self._mutex = threading.Lock()
@@ -119,7 +120,7 @@ class Exchange(RunningWork):
     def as_current(self) -> Binding:
         return Binding(request=self)
 
-    def begun_work(self) -> List[BegunWork]:
+    def begun_work(self) -> list[BegunWork]:
         begun = self.begun
         return [] if begun is None else [begun]
 
@@ -189,7 +190,7 @@ class Exchange(RunningWork):
         has_time = now() < abandoned + ABANDONED_SECONDS_MAX
         return self.attempt is not None and has_time and self._size <= ABANDONED_BYTES_MAX
 
-    def replacement(self) -> Optional[Response]:
+    def replacement(self) -> Response | None:
         """Returns a response to send instead of the application's, if nothing was sent yet."""
         if self.head is not None and self._is_superseded:
             return superseded(self.head)
@@ -201,7 +202,7 @@ class Exchange(RunningWork):
 
     def record(
         self, chunks: Iterable[bytes], close: Callable[[], object], is_stream: bool
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         """Yields the chunks of a body as they are produced. Only the last one waits until the
         application has finished and the response is stored."""
         last = b""
@@ -226,7 +227,7 @@ class Exchange(RunningWork):
         if last:
             yield last
 
-    def drain(self, chunks: Generator[bytes, None, None]) -> None:
+    def drain(self, chunks: Generator[bytes]) -> None:
         """Consumes the rest of the generator from `record`, after the client has stopped
         reading."""
         abandoned = now()
@@ -260,7 +261,7 @@ class Exchange(RunningWork):
     # Without this, heartbeats would keep the attempt of a dropped request alive forever.
     __del__ = _abandon
 
-    def _take_attempt(self) -> Optional[Tuple[Core, Attempt]]:
+    def _take_attempt(self) -> tuple[Core, Attempt] | None:
         with self._mutex:
             taken = self.attempt
             self.attempt = None
@@ -281,10 +282,10 @@ class Exchange(RunningWork):
             if not is_temporary(error):
                 log.warning("the response for key `%s` is not stored: %s", self._key, error)
 
-    def _unknown(self, reason: str) -> Tuple[str, Json]:
+    def _unknown(self, reason: str) -> tuple[str, Json]:
         return "fail", unknown(self._error or reason)
 
-    def _decide(self, is_complete: bool, is_after_unknown: bool) -> Tuple[str, Json]:
+    def _decide(self, is_complete: bool, is_after_unknown: bool) -> tuple[str, Json]:
         """Decides whether to store the response, free the key, or leave the outcome unknown.
         Returns the call that ends the attempt, and its fields."""
         head = self.head

@@ -21,18 +21,10 @@ import io
 import sys
 import threading
 import weakref
+from collections.abc import AsyncIterator, Callable, Iterable, MutableMapping
 from typing import (
     Any,
-    AsyncIterator,
-    Callable,
     ClassVar,
-    Dict,
-    Iterable,
-    List,
-    MutableMapping,
-    Optional,
-    Tuple,
-    Union,
 )
 
 from .._transport.errors import InvalidError
@@ -53,7 +45,7 @@ NOT_OBSERVED = (
 
 PQTRANS_INERROR = 3
 
-_installed: List[str] = []
+_installed: list[str] = []
 _installing = threading.RLock()
 
 
@@ -142,7 +134,7 @@ def _wrap_asgi(kind: Any) -> None:
     kind.__call__ = call
 
 
-def adapter_for(arguments: Iterable[Any]) -> Optional[Adapter]:
+def adapter_for(arguments: Iterable[Any]) -> Adapter | None:
     """Finds the request of a handler. It is one of the arguments, except in Flask."""
     starlette = sys.modules.get("starlette.requests")
     django = sys.modules.get("django.http")
@@ -164,10 +156,10 @@ class Adapter:
 
     request: Any
     """The request object that is passed to the user's `key` and `caller` functions."""
-    context: Dict[str, Any]
+    context: dict[str, Any]
     """The WSGI environment or the ASGI scope."""
 
-    def target(self) -> Tuple[str, str]:
+    def target(self) -> tuple[str, str]:
         """The decoded path and the query."""
         raise NotImplementedError
 
@@ -184,7 +176,7 @@ class Adapter:
         host = self.header("x-forwarded-host").partition(",")[0].strip()
         return Url(scheme or self.scheme(), host or self.header("host"), *self.target())
 
-    def unwrapped_exchange(self) -> Optional[Exchange]:
+    def unwrapped_exchange(self) -> Exchange | None:
         """For a request that has no exchange: a new one, or `None` if a test calls the handler."""
         raise NotImplementedError
 
@@ -196,7 +188,7 @@ class Adapter:
     def respond(self, response: Response) -> Any:
         raise NotImplementedError
 
-    def read_result(self, result: Any) -> Optional[Response]:
+    def read_result(self, result: Any) -> Response | None:
         """For a test that calls the handler: its result, if that is a complete response."""
         raise NotImplementedError
 
@@ -220,7 +212,7 @@ class Flask(Adapter):
         self.request = request
         self.context = request.environ
 
-    def target(self) -> Tuple[str, str]:
+    def target(self) -> tuple[str, str]:
         # `path` lacks the part under which the application is mounted.
         path = self.context.get("SCRIPT_NAME", "") + self.request.path
         return path, self.request.query_string.decode(errors="replace")
@@ -246,7 +238,7 @@ class Flask(Adapter):
 
         return current_app.response_class(response.body, response.status, response.headers)
 
-    def read_result(self, result: Any) -> Optional[Response]:
+    def read_result(self, result: Any) -> Response | None:
         from flask import current_app
 
         response = current_app.make_response(result)
@@ -266,10 +258,10 @@ class Django(Adapter):
         self._plain = getattr(request, "_request", request)
         self.context = getattr(self._plain, "scope", self._plain.META)
 
-    def target(self) -> Tuple[str, str]:
+    def target(self) -> tuple[str, str]:
         return self._plain.path, self._plain.META.get("QUERY_STRING", "")
 
-    def unwrapped_exchange(self) -> Optional[Exchange]:
+    def unwrapped_exchange(self) -> Exchange | None:
         from django.urls import ResolverMatch
 
         if not isinstance(self._plain.resolver_match, ResolverMatch):
@@ -278,7 +270,7 @@ class Django(Adapter):
         self._plain.close = RequestCloser(self._plain.close, exchange)
         return exchange
 
-    def read_body(self, limit: int) -> Union[bytes, List[Field]]:
+    def read_body(self, limit: int) -> bytes | list[Field]:
         """Recovers the body from wherever Django has left it. The view can still read it."""
         request = self._plain
         if request.META.get("wsgi.input_terminated") and not request.META.get("CONTENT_LENGTH"):
@@ -309,7 +301,7 @@ class Django(Adapter):
 
         return _overwrite(HttpResponse(), response)
 
-    def read_result(self, result: Any) -> Optional[Response]:
+    def read_result(self, result: Any) -> Response | None:
         if getattr(result, "streaming", True):
             return None
         if not getattr(result, "is_rendered", True):
@@ -354,7 +346,7 @@ class Django(Adapter):
                 database.on_commit(exchange.expect_commit())
 
 
-def _form_fields(request: Any, limit: int) -> Optional[List[Field]]:
+def _form_fields(request: Any, limit: int) -> list[Field] | None:
     """The fields of a parsed form, which have the same fingerprint as its bytes. Returns `None` if
     they do not, because the parser has replaced invalid characters."""
     texts = [(name, text) for name, values in request.POST.lists() for text in values]
@@ -396,7 +388,7 @@ def _overwrite(target: Any, response: Response) -> Any:
     return target
 
 
-class ResourceClosers(List[Callable[[], None]]):
+class ResourceClosers(list[Callable[[], None]]):
     """Replaces `_resource_closers` in each Django response. After the last middleware, Django
     appends `request.close` to that list, which is the only link between a request and its final
     response."""
@@ -517,7 +509,7 @@ class Starlette(Adapter):
         self.request = request
         self.context = request.scope
 
-    def target(self) -> Tuple[str, str]:
+    def target(self) -> tuple[str, str]:
         return self.context["path"], self.context.get("query_string", b"").decode(errors="replace")
 
     def header(self, name: str) -> str:
@@ -544,7 +536,7 @@ class Starlette(Adapter):
             result.headers.append(name, value)
         return result
 
-    def read_result(self, result: Any) -> Optional[Response]:
+    def read_result(self, result: Any) -> Response | None:
         from starlette import responses
 
         if not isinstance(result, responses.Response) or not hasattr(result, "body"):

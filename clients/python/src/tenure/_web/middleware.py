@@ -15,15 +15,16 @@ import io
 import itertools
 import math
 from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from http.client import responses
-from typing import Any, Awaitable, Callable, Deque, Dict, Iterable, Iterator, List, Optional
+from typing import Any
 
 from .._transport.clock import now
 from .exchange import ABANDONED_SECONDS_MAX, EXCHANGE, Exchange
 from .responses import Headers, Response, restore
 
-Message = Dict[str, Any]
+Message = dict[str, Any]
 
 # These methods change nothing, and need no key.
 SAFE = ("GET", "HEAD", "OPTIONS", "TRACE")
@@ -45,7 +46,7 @@ class BodyCopy:
 
     def __init__(self, has_key: bool) -> None:
         self.size = 0
-        self._chunks: Optional[List[bytes]] = [] if has_key or self.has_custom_keys else None
+        self._chunks: list[bytes] | None = [] if has_key or self.has_custom_keys else None
 
     def add(self, chunk: bytes) -> bytes:
         self.size += len(chunk)
@@ -65,7 +66,7 @@ class BodyCopy:
         return b"".join(self._chunks or ())
 
 
-def _passes(request: Dict[str, Any], method: Optional[str]) -> bool:
+def _passes(request: dict[str, Any], method: str | None) -> bool:
     """Whether a request needs no new exchange: it is not HTTP, is safe, or already has one."""
     outer = request.get(EXCHANGE)
     return method is None or method in SAFE or (outer is not None and not outer.is_finished)
@@ -86,25 +87,25 @@ class WsgiMiddleware:
     def __init__(self, app: Callable[..., Iterable[bytes]]) -> None:
         self.app = app
 
-    def __call__(self, environ: Dict[str, Any], start_response: Any) -> Iterable[bytes]:
+    def __call__(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         if _passes(environ, environ.get("REQUEST_METHOD")):
             return self.app(environ, start_response)
         return WsgiExchange(environ, start_response).serve(self.app, environ)
 
 
 class WsgiExchange(Exchange):
-    def __init__(self, environ: Dict[str, Any], start_response: Any) -> None:
+    def __init__(self, environ: dict[str, Any], start_response: Any) -> None:
         super().__init__()
         self._input = WsgiInput(environ)
         self._start_response = start_response
         self._status = ""
         self._is_started = False
-        self._written: List[bytes] = []
+        self._written: list[bytes] = []
 
-    def read_body(self, limit: int) -> Optional[bytes]:
+    def read_body(self, limit: int) -> bytes | None:
         return self._input.read_all(limit)
 
-    def serve(self, app: Any, environ: Dict[str, Any]) -> Iterable[bytes]:
+    def serve(self, app: Any, environ: dict[str, Any]) -> Iterable[bytes]:
         """Calls the application, and records its response if the decorator claims the request."""
         environ[EXCHANGE] = self
         if self._input.copy.is_kept():
@@ -153,7 +154,7 @@ class WsgiExchange(Exchange):
 
 class WsgiBody:
     def __init__(self, first: bytes, rest: Iterator[bytes], close: Callable[[], None]) -> None:
-        self._first: Optional[bytes] = first
+        self._first: bytes | None = first
         self._rest = rest
         self.close = close
 
@@ -168,7 +169,7 @@ class WsgiBody:
 class WsgiInput(io.BufferedIOBase):
     """Replaces `wsgi.input`, and copies what the application reads."""
 
-    def __init__(self, environ: Dict[str, Any]) -> None:
+    def __init__(self, environ: dict[str, Any]) -> None:
         names = ("HTTP_" + name.upper().replace("-", "_") for name in KEY_HEADERS)
         self.copy = BodyCopy(any(name in environ for name in names))
         self._stream = environ.get("wsgi.input", io.BytesIO())
@@ -182,18 +183,18 @@ class WsgiInput(io.BufferedIOBase):
     def readable(self) -> bool:
         return True
 
-    def read(self, size: Optional[int] = -1) -> bytes:
+    def read(self, size: int | None = -1) -> bytes:
         return self._rest.read(size) or self._copied(self._stream.read, size)
 
-    def readline(self, size: Optional[int] = -1) -> bytes:
+    def readline(self, size: int | None = -1) -> bytes:
         return self._rest.readline(size) or self._copied(self._stream.readline, size)
 
     read1 = read
 
-    def _copied(self, read: Callable[..., bytes], size: Optional[int]) -> bytes:
+    def _copied(self, read: Callable[..., bytes], size: int | None) -> bytes:
         return self.copy.add_within_limit(read() if size is None or size < 0 else read(size))
 
-    def read_all(self, limit: int) -> Optional[bytes]:
+    def read_all(self, limit: int) -> bytes | None:
         """Reads ahead of the application, which can still read the rest afterwards."""
         if not self.copy.is_kept():
             return None
@@ -258,7 +259,7 @@ class AsgiExchange(Exchange):
         self.loop = asyncio.get_running_loop()
         self.may_commit_late = True
         """The application may commit after it has sent the response."""
-        self.admission: Optional[Future[Optional[Response]]] = None
+        self.admission: Future[Response | None] | None = None
         """Set for a handler that runs only after its response has started. The future's result is a
         response to send instead, if any."""
 
@@ -266,20 +267,20 @@ class AsgiExchange(Exchange):
         self._receive = receive
         names = (bytes(name).decode("latin-1") for name, _ in scope.get("headers", ()))
         self._copy = BodyCopy(any(name.lower() in KEY_HEADERS for name in names))
-        self._received: Deque[Message] = deque()
+        self._received: deque[Message] = deque()
         """The messages that the application has not read yet."""
         self._receiving = asyncio.Lock()
         self._has_body = False
-        self._disconnected_at: Optional[float] = None
+        self._disconnected_at: float | None = None
         self._may_disconnect = asyncio.Event()
 
         # The response.
         self._send = send
-        self._start: Optional[Message] = None
+        self._start: Message | None = None
         """The head of the response, while it is held back."""
         self._last = b""
         """The end of the body, which is held back until the response is stored."""
-        self._refusal: Optional[Response] = None
+        self._refusal: Response | None = None
         self._is_sent = False
 
     async def serve(self, app: Any, scope: Message) -> None:
@@ -296,7 +297,7 @@ class AsgiExchange(Exchange):
             self._may_disconnect.set()
             await self.finish_async(is_complete)
 
-    async def read_body(self, limit: int) -> Optional[bytes]:
+    async def read_body(self, limit: int) -> bytes | None:
         if not self._copy.is_kept():
             return None
         while not self._has_body and self._copy.size <= limit:
@@ -386,7 +387,7 @@ class AsgiExchange(Exchange):
             self._is_sent = True
             self._may_disconnect.set()
 
-    def replacement(self) -> Optional[Response]:
+    def replacement(self) -> Response | None:
         if self._refusal is not None and self.head is not None:
             return restore(self.replay or self._refusal, self.head)
         return super().replacement()
@@ -416,7 +417,7 @@ class AsgiExchange(Exchange):
             self._disconnected_at = self._disconnected_at or now()
 
 
-def _encoded(headers: Headers) -> List[Any]:
+def _encoded(headers: Headers) -> list[Any]:
     return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
 
 

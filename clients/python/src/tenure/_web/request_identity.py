@@ -10,7 +10,8 @@ import hashlib
 import ipaddress
 import json
 import re
-from typing import Any, Iterable, List, NamedTuple, Optional, Tuple
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
 # Fingerprints of different rules cannot be compared, so a change of the rules needs a new name.
@@ -44,7 +45,7 @@ RANDOM_ID = re.compile(
 JUMBLE = re.compile(r"(?=.*[^aeiouy]{6})[a-z]{24,}")
 
 # A form field: its name, its file name, and its content.
-Field = Tuple[bytes, bytes, bytes]
+Field = tuple[bytes, bytes, bytes]
 
 
 class Url(NamedTuple):
@@ -70,7 +71,7 @@ class Url(NamedTuple):
         )
 
 
-def _origin(scheme: str, host: str) -> Tuple[str, str]:
+def _origin(scheme: str, host: str) -> tuple[str, str]:
     return scheme.lower(), re.sub(r":(80|443)$", "", host.lower())
 
 
@@ -104,14 +105,14 @@ def key_in(given: str) -> str:
     return key
 
 
-def key_in_json(body: bytes, pointer: str) -> Optional[str]:
+def key_in_json(body: bytes, pointer: str) -> str | None:
     """Returns the string or number at a JSON pointer, such as `/data/id`."""
     try:
         value = json.loads(body, parse_int=str, parse_float=str)
         for part in pointer.split("/")[1:]:
             name = part.replace("~1", "/").replace("~0", "~")
             value = value[int(name) if isinstance(value, list) else name]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return None
     return value if isinstance(value, str) else None
 
@@ -179,14 +180,14 @@ def fingerprint(
     query: str,
     content_type: str,
     body: bytes,
-    fields: Optional[List[Field]],
+    fields: list[Field] | None,
 ) -> bytes:
     """The SHA-256 of everything that must be the same in a retry. `fields`: the fields of a form
     that was already read."""
     kind = content_type.partition(";")[0].strip().lower()
     if fields is None:
         fields = _fields(kind, content_type, body)
-    content: Optional[bytes] = None
+    content: bytes | None = None
     start = body.lstrip()[:1]
     # Many clients send JSON without its content type.
     if not kind.startswith("multipart/") and ("json" in kind or start in (b"{", b"[")):
@@ -201,7 +202,7 @@ def fingerprint(
 
 
 def has_forgery_token(
-    header_names: Iterable[str], content_type: str, body: bytes, fields: Optional[List[Field]]
+    header_names: Iterable[str], content_type: str, body: bytes, fields: list[Field] | None
 ) -> bool:
     """Whether a request has a CSRF token, in a header or in its form."""
     if any(re.search("csrf|xsrf|requestverificationtoken", name, re.I) for name in header_names):
@@ -216,7 +217,7 @@ def _joined(parts: Iterable[Any]) -> bytes:
     return b"".join(len(part).to_bytes(8, "big") + part for part in all)
 
 
-def _form(fields: List[Field]) -> bytes:
+def _form(fields: list[Field]) -> bytes:
     counted = sorted(
         (one for one in fields if one[0] not in FORGERY_TOKENS), key=lambda one: one[0]
     )
@@ -225,7 +226,7 @@ def _form(fields: List[Field]) -> bytes:
     )
 
 
-def _fields(kind: str, content_type: str, body: bytes) -> Optional[List[Field]]:
+def _fields(kind: str, content_type: str, body: bytes) -> list[Field] | None:
     """Parses the fields of a form."""
     if kind == "application/x-www-form-urlencoded":
         pairs = [one.partition(b"=") for one in body.split(b"&") if one]
@@ -234,7 +235,7 @@ def _fields(kind: str, content_type: str, body: bytes) -> Optional[List[Field]]:
     if not kind.startswith("multipart/") or boundary is None:
         return None
     first, *parts = (b"\r\n" + body).split(b"\r\n--" + boundary[1].strip().encode())
-    fields: List[Field] = []
+    fields: list[Field] = []
     for part in parts if first == b"" else []:
         if part.startswith(b"--"):
             return fields
@@ -246,7 +247,7 @@ def _fields(kind: str, content_type: str, body: bytes) -> Optional[List[Field]]:
     return None
 
 
-def _parameter(head: bytes, name: bytes) -> Optional[bytes]:
+def _parameter(head: bytes, name: bytes) -> bytes | None:
     found = re.search(b'; %s="([^"]*)"' % name, head)
     return found and found[1]
 
@@ -255,7 +256,7 @@ def _decoded(text: bytes) -> bytes:
     return unquote_to_bytes(text.replace(b"+", b" "))
 
 
-def canonical(body: bytes) -> Optional[bytes]:
+def canonical(body: bytes) -> bytes | None:
     """The canonical form of a JSON document (RFC 8785), if it has one. A number of 2^53 or more
     keeps all of its digits."""
     try:
@@ -267,7 +268,7 @@ def canonical(body: bytes) -> Optional[bytes]:
             object_pairs_hook=_object,
         )
         return _written(document, 0).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 
@@ -275,7 +276,7 @@ class _Number(str):
     """A number as text, with all of its digits."""
 
 
-def _object(pairs: List[Tuple[str, Any]]) -> Any:
+def _object(pairs: list[tuple[str, Any]]) -> Any:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         raise ValueError("services do not agree on which of two equal names counts")

@@ -14,7 +14,6 @@ import math
 import re
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import List, Optional, Tuple
 from wsgiref.util import is_hop_by_hop
 
 from .._once.results import headers_of
@@ -30,7 +29,7 @@ from .._transport.errors import (
 
 log = logging.getLogger("tenure")
 
-Headers = List[Tuple[str, str]]
+Headers = list[tuple[str, str]]
 
 # The header of a stored response that names the site it was made for. Clients never receive it.
 OWNER = "tenure-owner"
@@ -53,7 +52,7 @@ class Response:
     headers: Headers
     body: bytes = b""
 
-    def values(self, name: str) -> List[str]:
+    def values(self, name: str) -> list[str]:
         return [value for other, value in self.headers if other.lower() == name]
 
     def header(self, name: str) -> str:
@@ -63,7 +62,7 @@ class Response:
         return [(name, value) for name, value in self.headers if name.lower() not in names]
 
 
-def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, Response]:
+def replay(stored: Json, origin: str, accept_encoding: str) -> tuple[Response, Response]:
     """Returns two forms of a stored response: one for the middleware, and one for the client."""
     response = _valid_response(stored["result"], 500 if stored.get("failed") else 200)
     headers = response.headers
@@ -95,7 +94,7 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, R
     return plain, for_client
 
 
-def withheld(stored: Json, owner: str, is_guest: bool) -> Optional[Response]:
+def withheld(stored: Json, owner: str, is_guest: bool) -> Response | None:
     """For a key that is not random: the refusal to send instead of a stored response that may
     belong to another customer."""
     if is_guest:
@@ -173,7 +172,7 @@ def _accepts(accept_encoding: str, encoding: str) -> bool:
     return is_accepted.get(encoding, is_accepted.get("*", False))
 
 
-def _decompress(encoding: str, body: bytes) -> Optional[bytes]:
+def _decompress(encoding: str, body: bytes) -> bytes | None:
     for module in DECODERS.get(encoding, ()):
         try:
             return bytes(importlib.import_module(module).decompress(body))
@@ -230,7 +229,7 @@ def refusal(error: TenureError) -> Response:
 
 
 def problem(
-    status: int, kind: str, retry: str, detail: str, after: Optional[float] = None
+    status: int, kind: str, retry: str, detail: str, after: float | None = None
 ) -> Response:
     """Returns an RFC 9457 problem response. `retry` specifies what the client should do."""
     body = {
