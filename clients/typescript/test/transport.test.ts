@@ -10,7 +10,7 @@ import { type TestContext, test } from "node:test";
 import { nextTurn } from "../src/transport/timers.js";
 import { type Exchange, Server } from "../src/transport/connections.js";
 import { SOON_MS } from "./patience.js";
-import { Program, soon, until } from "./server.js";
+import { block, Program, soon, until } from "./server.js";
 
 const OK = "HTTP/1.1 200 OK\r\n";
 const BODY = 'Content-Length: 7\r\n\r\n"hello"';
@@ -111,6 +111,23 @@ for (const [name, spoil] of Object.entries({
   });
 }
 
+for (const [name, spoil] of Object.entries({
+  "has been closed": (socket: net.Socket) => socket.destroy(),
+  "has unread data": (socket: net.Socket) => socket.write(`HTTP/1.1 408 Request Timeout\r\n${BODY}`),
+  // Node.js gives up a connection one second before the server's timeout.
+  "has expired while the event loop was blocked": () => block(1100),
+})) {
+  test(`a call gets a new connection if the idle one ${name}`, async (t) => {
+    const { call, sockets } = await rawServer(t, (socket) => socket.write(`${OK}Keep-Alive: timeout=2\r\n${BODY}`));
+    await call();
+    await nextTurn();
+
+    sockets.forEach(spoil);
+
+    assert.deepEqual([await call(), sockets.length], [HELLO, 2]);
+  });
+}
+
 test("a response that arrives while the event loop is blocked outlasts the timeout", async (t) => {
   let requests = 0;
   const { call, sockets } = await rawServer(t, (socket) => ++requests === 1 && socket.write(OK + BODY));
@@ -119,8 +136,10 @@ test("a response that arrives while the event loop is blocked outlasts the timeo
   // From here, the event loop runs its timers before it reads a socket.
   await nextTurn();
   const overdue = call({ timeoutMs: 1 });
+  // Node.js writes the request one tick later, and refuses a response that comes before that.
+  await new Promise((written) => process.nextTick(written));
   sockets[0]?.write(OK + BODY);
-  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
+  block(50);
   assert.deepEqual(await overdue, HELLO);
 
   // The expired timer must not affect the next call on that connection.

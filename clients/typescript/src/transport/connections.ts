@@ -383,8 +383,11 @@ export class Server {
       next.calls = next.calls.filter(({ isOver }) => !isOver);
       try {
         const outgoing = this.#write(agent, next.calls);
+        outgoing.on("error", onError);
+        if (socket.destroyed) return sendElsewhere(next);
+
         for (const call of next.calls) call.isSent = true;
-        outgoing.on("error", onError).on("response", (incoming) => {
+        outgoing.on("response", (incoming) => {
           incoming.on("error", onError);
           // The agent takes the socket back one tick after the end of the response.
           readBody(incoming, (response) => nextTick(() => finish(next, response)));
@@ -394,6 +397,12 @@ export class Server {
       } catch (error) {
         onError(error as Error);
       }
+    };
+    // The agent closes an idle socket that has expired or has unread data, before it writes to it.
+    const sendElsewhere = (unsent: Request) => {
+      request = unsent.socket = undefined;
+      pool.waiting.unshift(unsent);
+      drop("it cannot be reused");
     };
     const finish = (done: Request, response: ApiResponse) => {
       request = done.socket = undefined;
