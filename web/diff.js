@@ -42,7 +42,7 @@ function compareLines(a, b) {
 
   // Where the texts differ, skip the line that leaves more lines in common.
   const lines = [];
-  for (let i = 0, j = 0; i < a.length || j < b.length; ) {
+  for (let i = 0, j = 0; i < a.length || j < b.length;) {
     if (i < a.length && j < b.length && a[i] === b[j]) {
       lines.push([" ", a[i]]);
       i += 1;

@@ -29,7 +29,7 @@ async function measure(peer: string, work: string, call: (key: string) => Promis
   const began = performance.now();
   const end = began + seconds * 1000;
   const caller = async (_: unknown, number: number) => {
-    for (let now = performance.now(); now < end; ) {
+    for (let now = performance.now(); now < end;) {
       await call(`bench/${number}`);
       const then = performance.now();
       took.push(then - now);

@@ -578,7 +578,7 @@ async function doStep(client: tenure.Client, step: Args, effectKey: string, sign
   }
 
   const signals = [signal ?? [], timeout_ms === undefined ? [] : AbortSignal.timeout(timeout_ms)].flat();
-  const { status, body } = await charge(url, anyOf(signals), effectKey).catch((cause) => {
+  const { status, body } = await charge(url, AbortSignal.any(signals), effectKey).catch((cause) => {
     throw new ProviderError("no response", { cause });
   });
   if (status === 429 && retry_ms !== undefined) throw new tenure.RetryableError("status 429", { delay: ms(retry_ms) });
@@ -587,16 +587,6 @@ async function doStep(client: tenure.Client, step: Args, effectKey: string, sign
   if (enqueue) await client.enqueue("mails", enqueue, { key: enqueue });
   if (odd) throw new OddError();
   return value === "unstorable" ? new Map() : body;
-}
-
-/** With `AbortSignal.any`, Node.js 20 may collect the signal of a timeout before it fires. */
-function anyOf(signals: AbortSignal[]): AbortSignal {
-  const any = new AbortController();
-  for (const signal of signals) {
-    if (signal.aborted) return signal;
-    signal.addEventListener("abort", () => any.abort(signal.reason));
-  }
-  return any.signal;
 }
 
 /** Calls the provider of a scenario. */

@@ -122,7 +122,7 @@ async function* events(story, signal, status) {
   if (!response.ok) throw new Error(await response.text());
   status.textContent = "Running…";
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = "", piece; !(piece = await reader.read()).done; ) {
+  for (let rest = "", piece; !(piece = await reader.read()).done;) {
     const lines = (rest + piece.value).split("\n");
     rest = lines.pop();
     yield* lines.map((line) => JSON.parse(line));

@@ -29,9 +29,9 @@ test("the package is installed into an empty directory, and the first program of
   writeFileSync(join(directory, "shop.mts"), program);
   const env = { ...process.env, TENURE_ENDPOINTS: address };
   await run(process.execPath, ["shop.mjs"], { cwd: directory, env });
-  // Jest, and Node.js before 20.19, cannot `require` an ES module.
-  const early = ["--no-experimental-require-module", "-e", 'new (require("tenure-client").Client)()'];
-  await run(process.execPath, early, { cwd: directory });
+  // By default, Jest cannot `require` an ES module.
+  const likeJest = ["--no-require-module", "-e", 'new (require("tenure-client").Client)()'];
+  await run(process.execPath, likeJest, { cwd: directory });
   // OpenTelemetry is optional: npm has not installed it, and neither calls nor bundles need it.
   assert.deepEqual(readdirSync(join(directory, "node_modules")), [".package-lock.json", "tenure-client"]);
   const jobs = `const [client, stop] = [new (require("tenure-client").Client)(), new AbortController()];

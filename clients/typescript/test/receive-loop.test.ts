@@ -63,20 +63,13 @@ function start(t: TestContext, queues: string | string[], options: WorkerOptions
   return stop;
 }
 
-/** A promise, and the function that resolves it. */
-function gate(): { opened: Promise<void>; open: () => void } {
-  let open = () => {};
-  const opened = new Promise<void>((resolve) => (open = resolve));
-  return { opened, open };
-}
-
 /** A handler whose first `count` jobs all end in the same turn, once `before` has run. */
 function together(count: number, before: () => unknown = () => {}, result?: string): Handler {
-  const { opened, open } = gate();
+  const { promise: opened, resolve: open } = Promise.withResolvers<void>();
   let begun = 0;
   return async () => {
     begun += 1;
-    if (begun === count) void Promise.resolve(before()).then(open);
+    if (begun === count) void Promise.resolve(before()).then(() => open());
     await opened;
     return result;
   };
@@ -111,7 +104,7 @@ test("with one slot, each job costs one call", async (t) => {
 
 test("a worker fills more slots than one call can, and prefetches nothing", async (t) => {
   await fill("wide", 300);
-  const { opened, open } = gate();
+  const { promise: opened, resolve: open } = Promise.withResolvers<void>();
   let begun = 0;
 
   const stop = start(t, "wide", { concurrency: 250 }, () => {
@@ -139,17 +132,17 @@ test("an idle worker holds one long poll", async (t) => {
 
 test("an ack does not wait for a long poll", async (t) => {
   await fill("polling", 1);
-  const [polling, response] = [gate(), gate()];
+  const [polling, response] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
   intercept = async ({ receive }, send) => {
     if (receive?.max !== 1) return send();
-    polling.open();
-    await response.opened;
+    polling.resolve();
+    await response.promise;
     return send();
   };
 
-  start(t, "polling", { concurrency: 2 }, () => polling.opened);
+  start(t, "polling", { concurrency: 2 }, () => polling.promise);
 
-  await untilDone("polling", 1).finally(response.open);
+  await untilDone("polling", 1).finally(response.resolve);
 });
 
 test("a cancelled job does not cost its neighbours their acks", async (t) => {

@@ -3,8 +3,6 @@
 // `attempt.ts` chooses among the errors of a handler and its steps. These functions read that
 // error, and describe it for the server. The worker sends the report.
 
-import { types } from "node:util";
-
 import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
 import { hasEscaped } from "../once/outcome.js";
 import { isUndecided } from "../once/settle.js";
@@ -139,7 +137,7 @@ function describeFailure({ step, key, type, message }: FailedError): string {
 
 /** Names the file and the line where an error was created. */
 function originOf(error: unknown): string {
-  const stack = types.isNativeError(error) ? String(error.stack) : "";
+  const stack = Error.isError(error) ? String(error.stack) : "";
   const location = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
   return location === undefined ? "" : ` (at ${location})`;
 }

@@ -249,8 +249,7 @@ export class Follower<T> implements Disposable {
 
   /** Resolves at the next change, at `close`, or when the signal is aborted. */
   async #nextWake(signal: AbortSignal | undefined): Promise<void> {
-    let wake = () => {};
-    const woken = new Promise<void>((resolve) => (wake = resolve));
+    const { promise: woken, resolve: wake } = Promise.withResolvers<void>();
     const unlinks = [onAbort(signal, wake), onAbort(this.#closed.signal, wake)];
     this.#waiters.add(wake);
 

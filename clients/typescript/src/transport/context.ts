@@ -144,7 +144,6 @@ export function withContext<T>(roles: Partial<CallContext>, run: () => T): T {
 
 /** Runs a part of the client whose calls end at their timeout. */
 export function outsideWork<T>(run: () => T): T {
-  // The first use of the storage slows down every promise, so it is not used without need.
   return storage.getStore()?.work ? withContext({ work: undefined }, run) : run();
 }
 

@@ -3,7 +3,7 @@
 // JavaScript can throw anything: text, a revoked proxy, or an error whose getters throw. A second
 // error would hide the outcome of the work, so these functions cope with all of that.
 
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
 import { shared } from "./copies.js";
 
@@ -83,8 +83,7 @@ export function isInstance<E>(value: unknown, kind: Class<E>): value is E {
 
 /** Unlike `instanceof Error`, this also works across Jest's sandbox, and never throws. */
 export function isError(value: unknown): value is Error {
-  if (types.isNativeError(value) || isInstance(value, Error)) return true;
-  return orElse(false, () => Object.prototype.toString.call(value) === "[object DOMException]");
+  return Error.isError(value) || isInstance(value, Error);
 }
 
 /** Marks accesses to a value as the client's own. Only the program's accesses are mistakes. */

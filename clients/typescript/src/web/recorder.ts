@@ -39,12 +39,11 @@ const RUN_MAX_MS = 3_600_000;
 /** With this header, a route decides itself whether its response is `final` or `retryable`. */
 const OUTCOME = "idempotency-outcome";
 
-const DECODERS: Record<string, ((body: Buffer, done: zlib.CompressCallback) => void) | undefined> = {
+const DECODERS: Record<string, (body: Buffer, done: zlib.CompressCallback) => void> = {
   gzip: zlib.gunzip,
   deflate: zlib.inflate,
   br: zlib.brotliDecompress,
-  // Available since Node.js 22.15.
-  zstd: Reflect.get(zlib, "zstdDecompress"),
+  zstd: zlib.zstdDecompress,
 };
 
 export interface RecordOptions extends JudgedRequest {
