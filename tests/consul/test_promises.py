@@ -1465,7 +1465,7 @@ def tls(tmp_path):
     if not shutil.which("openssl"):
         pytest.skip("needs openssl")
     for name, flags in [
-        ("ca", "-addext basicConstraints=critical,CA:TRUE"),
+        ("ca", "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=keyCertSign"),
         ("app", "-addext subjectAltName=DNS:app.test -CA ca.crt -CAkey ca.key"),
     ]:
         command = "openssl req -config /dev/null -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
