@@ -68,17 +68,17 @@ pub(crate) fn etcd(t: &Runner) -> Result<String> {
 
 /// A public validator for OpenAPI documents. A client generator is installed in the same directory.
 pub(crate) fn openapi_validator(t: &Runner) -> Result<String> {
-    let packages = "openapi-spec-validator==0.9.0 openapi-python-client==0.29.1 ruff==0.17.8";
+    let packages = "openapi-spec-validator==0.9.0 openapi-python-client==0.29.1 ruff==0.17.9";
     Ok(python(t, "openapi", packages)? + "/bin/openapi-spec-validator")
 }
 
 pub(crate) fn ruff(t: &Runner) -> Result<String> {
-    Ok(python(t, "ruff", "ruff==0.17.8")? + "/bin/ruff")
+    Ok(python(t, "ruff", "ruff==0.17.9")? + "/bin/ruff")
 }
 
 /// A server for Django, which the tests run behind the `tenure gate` proxy.
 pub(crate) fn gunicorn(t: &Runner) -> Result<String> {
-    Ok(python(t, "gate", "Django==5.2.20 gunicorn==27.0.1")? + "/bin/gunicorn")
+    Ok(python(t, "gate", "Django==6.1.4 gunicorn==27.0.1")? + "/bin/gunicorn")
 }
 
 /// A directory with the packages that the README installs, because its test has no network.
@@ -94,7 +94,7 @@ pub(crate) fn readme_wheels(t: &Runner) -> Result<String> {
 
 /// The official test suite of JSON Schema. Its maintainer ships it with the source of `jsonschema`.
 pub(crate) fn json_schema_suite(t: &Runner) -> Result<String> {
-    Ok(python_source(t, &own_python(t)?, "jsonschema", "4.23.0")? + "/json")
+    Ok(python_source(t, &own_python(t)?, "jsonschema", "4.26.0")? + "/json")
 }
 
 /// A reverse proxy in Go, which the tests run behind the `tenure gate` proxy.
@@ -104,7 +104,7 @@ pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
 
 /// pytest for the web page tests, with a browser driver.
 pub(crate) fn page_tests(t: &Runner) -> Result<String> {
-    pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.8")
+    pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.10")
 }
 
 /// A Python interpreter with the packages that build the documentation site.
@@ -119,7 +119,7 @@ pub(crate) fn mkdocs(t: &Runner) -> Result<String> {
 pub(crate) fn etcd3(t: &Runner) -> Result<String> {
     let packages = "--no-deps etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3 six==1.17.0 \
         tenacity==5.1.5 typing_extensions==4.16.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 \
-        pygments==2.21.0";
+        pygments==3.0.0";
     pytest(t, "etcd3", packages)
 }
 
@@ -157,8 +157,7 @@ pub(crate) fn job_peers(t: &Runner) -> Result<String> {
 pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
     let packages = "--editable clients/python[test-web,test-brokers] \
         --constraint=clients/python/constraints-frameworks.txt";
-    let t = t.plain().with("PYENV_VERSION", "3.12");
-    virtual_environment(&t, "python3.12", "python-frameworks", packages)
+    python(t, "python-frameworks", packages)
 }
 
 /// pytest with the ZooKeeper client kazoo, and kazoo's own tests.
@@ -167,11 +166,11 @@ pub(crate) fn kazoo(t: &Runner) -> Result<String> {
 }
 
 pub(crate) fn patroni(t: &Runner) -> Result<String> {
-    Ok(python(t, "patroni", "patroni[etcd3]==4.1.5 psycopg2-binary==2.9.13")? + "/bin/patroni")
+    Ok(python(t, "patroni", "patroni[etcd3]==4.1.6 psycopg2-binary==2.9.13")? + "/bin/patroni")
 }
 
 pub(crate) fn patroni_consul(t: &Runner) -> Result<String> {
-    let packages = "patroni[consul]==4.1.5 py-consul==1.8.0 psycopg2-binary==2.9.13";
+    let packages = "patroni[consul]==4.1.6 py-consul==1.9.0 psycopg2-binary==2.9.13";
     Ok(python(t, "patroni-consul", packages)? + "/bin/patroni")
 }
 
@@ -185,12 +184,12 @@ pub(crate) fn py_consul(t: &Runner) -> Result<(String, String)> {
     let packages = "pytest==9.2.0 pytest-xdist==3.9.0 pytest-asyncio==1.5.0 \
                     aiohttp==3.14.5 requests==2.34.2";
     let tools = python(t, "py-consul", packages)?;
-    Ok((format!("{tools}/bin/pytest"), python_source(t, &tools, "py-consul", "1.8.0")?))
+    Ok((format!("{tools}/bin/pytest"), python_source(t, &tools, "py-consul", "1.9.0")?))
 }
 
 /// A directory with `cargo-zigbuild` and Zig, whose C compiler has the headers of other systems.
 pub(crate) fn zigbuild(t: &Runner) -> Result<String> {
-    Ok(python(t, "zigbuild", "cargo-zigbuild==0.24.1 ziglang==0.17.1")? + "/bin")
+    Ok(python(t, "zigbuild", "cargo-zigbuild==0.25.1 ziglang==0.17.1")? + "/bin")
 }
 
 pub(crate) fn consul_template(t: &Runner) -> Result<String> {
@@ -278,7 +277,7 @@ fn virtual_environment(
 /// Runs pip for a virtual environment. All share one pip, because each copy takes seconds to
 /// install.
 pub(crate) fn pip(t: &Runner, environment: &str, words: &str, more: &[&str]) -> Result {
-    const PIP: &str = "pip==25.2";
+    const PIP: &str = "pip==26.3.1";
     let shared = installed("target/tools/pip", PIP, |directory| {
         t.plain().run("python3", "-m venv", &[directory])?;
         t.plain().run(&format!("{directory}/bin/pip"), &format!("install {QUIET_PIP} {PIP}"), &[])
