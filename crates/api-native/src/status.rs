@@ -169,7 +169,7 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
 
         // Report no issuer before the cluster has formed. A fencing guard would remember the zeros
         // of the empty state, and later refuse the real issuer.
-        let issuer = Some(machine.issuer()).filter(|_| machine.cluster() != 0);
+        let issuer = (machine.cluster() != 0).then_some(machine.issuer());
 
         v1::StatusGetReply {
             consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),

@@ -477,9 +477,7 @@ fn common_name(subject: &[u8]) -> Option<String> {
 fn decode_text(value: AnyRef<'_>) -> Option<String> {
     let text = value.value();
     if value.tag() == Tag::BmpString {
-        let units: Vec<u16> =
-            text.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
-        return String::from_utf16(&units).ok();
+        return String::from_utf16be(text).ok();
     }
     std::str::from_utf8(text).ok().map(str::to_owned)
 }

@@ -258,9 +258,9 @@ impl Drop for TestServer {
 }
 
 fn program() -> PathBuf {
-    // Tests are in `target/debug/deps`, and programs in `target/debug`.
+    // Tests are in `target/debug/build/PACKAGE/HASH/out`, and programs in `target/debug`.
     let built = || {
-        Some(env::current_exe().ok()?.parent()?.with_file_name("tenure"))
+        Some(env::current_exe().ok()?.ancestors().nth(5)?.join("tenure"))
             .filter(|path| path.is_file())
     };
     let given = env::var_os("TENURE_BINARY").filter(|path| !path.is_empty());

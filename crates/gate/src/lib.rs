@@ -29,6 +29,7 @@ mod caller;
 pub mod config;
 mod fence;
 mod header_case;
+#[expect(clippy::result_large_err, reason = "the error is the response, and a box would allocate")]
 mod keyed;
 mod metrics;
 mod owner;

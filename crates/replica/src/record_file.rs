@@ -87,7 +87,8 @@ fn directory(bytes: &[u8]) -> impl Iterator<Item = DirectoryEntry> {
     let count = bytes
         .get(MAGIC.len() + 4..HEADER_BYTES)
         .map_or(0, |mut copies| copies.get_u16_le().max(copies.get_u16_le()));
-    let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
+    let (entries, _) = bytes.get(HEADER_BYTES..).unwrap_or_default().as_chunks::<ENTRY_BYTES>();
+    let entries = entries.iter().map(|entry| &entry[..]);
     entries.take(FILE_RECORDS_MAX.min(count as usize)).map(|mut entry| DirectoryEntry {
         hash: entry.get_u32_le().to_le_bytes(),
         offset: entry.get_u32_le() as usize,

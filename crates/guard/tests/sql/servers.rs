@@ -265,7 +265,7 @@ pub(crate) async fn tenure() -> Tenure {
 /// The path of the `tenure` binary: `$TENURE`, or this workspace's build. `cargo test` in the
 /// workspace root builds it, but `cargo test -p tenure-guard` does not.
 pub(crate) fn tenure_program() -> PathBuf {
-    let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("tenure");
+    let built = || std::env::current_exe().unwrap().ancestors().nth(5).unwrap().join("tenure");
     let program = std::env::var_os("TENURE").map_or_else(built, PathBuf::from);
     assert!(
         program.exists(),

@@ -169,6 +169,7 @@ impl TrustSource {
 impl PeerSecurity {
     /// Waits until there is a secret. `Err` means that this member cannot join; the reason was sent
     /// as an event.
+    #[expect(clippy::result_unit_err, reason = "the event has the reason")]
     pub async fn wait(
         self,
         config: &Config,

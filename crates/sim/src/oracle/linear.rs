@@ -109,12 +109,12 @@ impl Search<'_> {
         // `horizon` is the earliest end of a pending operation. An operation that began after it
         // cannot be next.
         let mut horizon = u64::MAX;
-        for i in position.base..self.known.len() {
-            if self.known[i].began > horizon {
+        for (i, operation) in self.known.iter().enumerate().skip(position.base) {
+            if operation.began > horizon {
                 break;
             }
             if is_pending(i) {
-                horizon = horizon.min(self.known[i].ended.unwrap_or(u64::MAX));
+                horizon = horizon.min(operation.ended.unwrap_or(u64::MAX));
             }
         }
 

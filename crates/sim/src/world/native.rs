@@ -573,7 +573,7 @@ pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
                 revision: Revision(0),
                 text: set.schema.as_bytes().into(),
             };
-            let schema = Some(&schema).filter(|_| !set.schema.is_empty());
+            let schema = (!set.schema.is_empty()).then_some(&schema);
             config
                 .current
                 .as_ref()

@@ -512,7 +512,7 @@ async fn write_catalog(
         // describes the node, but for a service or a check (`part`) it must not update it.
         let (path, request) = match (wanted.get(&Item::Node(name.clone())), wanted.get(item)) {
             (Some(node), Some(part)) => {
-                let part = Some(part).filter(|_| !id.is_empty());
+                let part = (!id.is_empty()).then_some(part);
                 let registration = json!({
                     "Node": name,
                     "ID": node["ID"],

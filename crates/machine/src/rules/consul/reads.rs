@@ -124,7 +124,7 @@ impl Machine {
         id: &str,
         instance: &Instance,
     ) -> Option<(&Arc<CatalogNode>, &Arc<CatalogService>)> {
-        let host = Some(&*instance.spec.host).filter(|_| instance.is_mirrored())?;
+        let host = instance.is_mirrored().then_some(&*instance.spec.host)?;
         let with_host = [Some(id), id.rsplit_once('#').map(|(id, _)| id)].into_iter().flatten();
         let ids = [id]
             .into_iter()
