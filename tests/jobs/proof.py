@@ -332,10 +332,6 @@ def print_rounds(results):
                 print_row(f"round {number}", work, language, name, *(median_cell([metrics], it) for it in columns))
 
 
-def node_version():
-    return int(subprocess.check_output(["node", "--print", "parseInt(process.versions.node)"]))
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", metavar="REGEX", help="select by language and system: 'node (ten|bull)'")
@@ -348,8 +344,6 @@ def main():
     titles = [it for it in all_runs if re.search(options.only, it, re.IGNORECASE)]
     if not titles:
         parser.error("--only matches none of: " + ", ".join(all_runs))
-    if "steps Node Restate" in titles and node_version() < 22:
-        parser.error("Restate's SDK does not run on Node 20: put Node 24 first in PATH, or use --only")
 
     # An exception stops the servers and removes their data.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

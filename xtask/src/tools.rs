@@ -255,20 +255,11 @@ fn pytest(t: &Runner, name: &str, packages: &str) -> Result<String> {
 
 /// A virtual environment with these Python packages.
 fn python(t: &Runner, name: &str, packages: &str) -> Result<String> {
-    virtual_environment(&t.plain(), "python3", name, packages)
-}
-
-fn virtual_environment(
-    t: &Runner,
-    interpreter: &str,
-    name: &str,
-    packages: &str,
-) -> Result<String> {
     let constraints =
         packages.split_whitespace().find_map(|word| word.strip_prefix("--constraint="));
     let contents = packages.to_owned() + &constraints.map(read).transpose()?.unwrap_or_default();
     installed(&format!("target/tools/{name}"), &contents, |directory| {
-        t.run(interpreter, "-m venv --without-pip", &[directory])?;
+        t.plain().run("python3", "-m venv --without-pip", &[directory])?;
         // Python compiles the few modules that a test imports.
         pip(t, directory, &format!("install --no-compile {packages}"), &[])
     })

@@ -21,7 +21,7 @@ def find_tenure():
 
 
 def find_go():
-    return shutil.which("go") or sys.exit("error: `go` is missing: install Go 1.25 or later from https://go.dev/dl")
+    return shutil.which("go") or sys.exit("error: `go` is missing: install Go 1.27 or later from https://go.dev/dl")
 
 
 def find_postgres():

@@ -33,6 +33,8 @@ func makeFiles(directory string) (*files, error) {
 	f := &files{directory: directory, authority: at("authority.pem"), serverCert: at("server.pem"), serverKey: at("server.key"),
 		clientCert: at("client.pem"), clientKey: at("client.key")}
 	authority := &x509.Certificate{Subject: pkix.Name{CommonName: "authority of one test"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	// Python refuses a certificate that does not name the key of its issuer.
+	authority.SubjectKeyId = []byte{1}
 	// The certificates have no common names, which would be taken as user names. The real etcd's
 	// gateway refuses clients that have one, and it uses the server certificate as its client
 	// certificate.
