@@ -56,6 +56,16 @@ fn a_release_that_replays_differently_changes_nothing() {
     }
 }
 
+/// Without it, each start would hash the whole program.
+#[test]
+#[cfg(target_os = "linux")]
+fn the_program_has_a_build_id() {
+    let mut head = [0; 4_096];
+    let mut program = std::fs::File::open(env!("CARGO_BIN_EXE_tenure")).unwrap();
+    std::io::Read::read_exact(&mut program, &mut head).unwrap();
+    assert!(head.windows(8).any(|note| note == b"\x03\0\0\0GNU\0"));
+}
+
 #[test]
 fn a_member_that_another_release_outvotes_goes_back_with_its_directory() {
     let (mut members, list) = stable_three(&[]);
