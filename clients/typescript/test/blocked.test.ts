@@ -111,7 +111,8 @@ async function serveWithoutAcks() {
 
 /** Starts a server with access control, and returns a client of its root user. */
 async function serveGuarded(...flags: string[]) {
-  const server = await serve("--auto-tls", ...flags);
+  // Passwords are checked at a low priority, so a busy machine would spend the lease on them.
+  const server = await serve("--auto-tls", "--bcrypt-cost=4", ...flags);
   const certs = (...words: string[]) =>
     promisify(execFile)(process.env.TENURE as string, ["certs", ...words, "--data-dir", server.directory]);
   const { stdout: ca } = await certs("ca");
