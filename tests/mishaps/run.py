@@ -139,7 +139,8 @@ class Cell(contextlib.ExitStack):
         if recipe.pool:
             self.run(f"tenure pool create {recipe.pool} 1")
         if recipe.sqlite_table:
-            self.database = self.enter_context(contextlib.closing(sqlite3.connect(self.directory / "shop.db", LIMIT)))
+            database = sqlite3.connect(self.directory / "shop.db", timeout=LIMIT)
+            self.database = self.enter_context(contextlib.closing(database))
             self.database.executescript(recipe.schema)
         if recipe.table:
             server = self.enter_context(psycopg.connect(dbname="postgres", autocommit=True))

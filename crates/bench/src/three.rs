@@ -489,7 +489,7 @@ impl Writer {
         let task = tokio::spawn(async move {
             let mut ticks = tokio::time::interval(WRITE_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            for n in 0.. {
+            for n in 0..=usize::MAX {
                 ticks.tick().await;
 
                 // Each put has its own task, so that a stalled put does not delay the next.

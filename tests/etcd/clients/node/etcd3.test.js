@@ -14,7 +14,8 @@ import etcd3 from "etcd3";
 
 const { Etcd3, Range } = etcd3;
 const { ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER, ETCDCTL_PASSWORD } = process.env;
-const hosts = ETCDCTL_ENDPOINTS.split(",");
+// With TLS, the client sends its host as the server name, which Node refuses for an IP address.
+const hosts = ETCDCTL_ENDPOINTS.replaceAll("https://127.0.0.1", "https://localhost").split(",");
 const credentials = ETCDCTL_CACERT && {
   rootCertificate: readFileSync(ETCDCTL_CACERT),
   certChain: readFileSync(ETCDCTL_CERT),
