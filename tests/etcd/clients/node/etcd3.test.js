@@ -208,7 +208,7 @@ inNamespace("elections", async (space) => {
 
 inNamespace("members", async () => {
   const { members } = await etcd.cluster.memberList({});
-  assert.deepEqual(members.flatMap((member) => member.clientURLs).sort(), [...hosts].sort());
+  assert.deepEqual(members.flatMap((member) => member.clientURLs).sort(), ETCDCTL_ENDPOINTS.split(",").sort());
   if (members.length < 3) return;
   const { member } = await etcd.cluster.memberAdd({ peerURLs: ["http://127.0.0.1:3"], isLearner: true });
   await etcd.cluster.memberUpdate({ ID: member.ID, peerURLs: ["http://127.0.0.1:4"] });
