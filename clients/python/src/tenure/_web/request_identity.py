@@ -44,6 +44,18 @@ RANDOM_ID = re.compile(
 # Many small letters that nobody can pronounce.
 JUMBLE = re.compile(r"(?=.*[^aeiouy]{6})[a-z]{24,}")
 
+# JavaScript writes a number with an exponent if it has more digits before its point.
+_PLAIN_DIGITS_MAX = 21
+# Python writes a smaller float with an exponent, and JavaScript may not.
+_PLAIN_FLOAT_MIN = 1e-4
+# No string of a document contains these two surrogates: the parser would join them into one
+# character.
+_NUMBER_MARK = "\ud800\udc00"
+_CONTAINERS = frozenset((dict, list))
+_ENCODER = json.JSONEncoder(
+    ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")
+)
+
 # A form field: its name, its file name, and its content.
 Field = tuple[bytes, bytes, bytes]
 
@@ -258,43 +270,65 @@ def _decoded(text: bytes) -> bytes:
 
 def canonical(body: bytes) -> bytes | None:
     """The canonical form of a JSON document (RFC 8785), if it has one. A number of 2^53 or more
-    keeps all of its digits."""
+    keeps all of its digits.
+
+    The built-in encoder does the writing, because it is many times faster than Python code. It
+    would format very large and very small numbers differently from JavaScript, so those pass
+    through it as marked strings."""
     try:
         document = json.loads(
             body.decode(),
-            parse_int=_Number,
-            parse_float=_Number,
-            parse_constant=_Number,
-            object_pairs_hook=_object,
+            parse_int=_integer,
+            parse_float=_float,
+            object_pairs_hook=_sorted_object,
         )
-        return _written(document, 0).encode()
+        if _is_too_deep(document):
+            return None
+        text = _ENCODER.encode(document)
+        return text.replace(f'"{_NUMBER_MARK}', "").replace(f'{_NUMBER_MARK}"', "").encode()
     except ValueError, RecursionError:
         return None
 
 
-class _Number(str):
-    """A number as text, with all of its digits."""
-
-
-def _object(pairs: list[tuple[str, Any]]) -> Any:
+def _sorted_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         raise ValueError("services do not agree on which of two equal names counts")
-    return fields
+    if len(fields) < 2:
+        return fields
+
+    # Names are ordered by their UTF-16 code units, which for ASCII is the order of Python.
+    is_ascii = "".join(fields).isascii()
+    pairs.sort(key=None if is_ascii else lambda pair: pair[0].encode("utf-16-be"))
+    return dict(pairs)
 
 
-def _written(value: Any, depth: int) -> str:
-    if depth > DEPTH_MAX:
-        raise ValueError("too deep")
-    if isinstance(value, _Number):
-        return _number(value)
-    if isinstance(value, dict):
-        names = sorted(value, key=lambda name: name.encode("utf-16-be"))
-        fields = (f"{_written(name, 0)}:{_written(value[name], depth + 1)}" for name in names)
-        return "{" + ",".join(fields) + "}"
-    if isinstance(value, list):
-        return "[" + ",".join(_written(one, depth + 1) for one in value) + "]"
-    return json.dumps(value, ensure_ascii=False)
+def _is_too_deep(document: object) -> bool:
+    """Whether a value is inside of more than `DEPTH_MAX` objects and arrays."""
+    values: list[Any] = [document]
+    for _ in range(DEPTH_MAX + 1):
+        containers = [value for value in values if type(value) in _CONTAINERS]
+        values = []
+        for container in containers:
+            values += container.values() if type(container) is dict else container
+        if not values:
+            return False
+    return True
+
+
+def _integer(text: str) -> int | str:
+    return int(text) if len(text) <= _PLAIN_DIGITS_MAX else _marked_number(text)
+
+
+def _float(text: str) -> float | str:
+    value = float(text)
+    if _PLAIN_FLOAT_MIN <= abs(value) < EXACT_MAX or value == 0:
+        return int(value) if value.is_integer() else value
+    return _marked_number(text)
+
+
+def _marked_number(text: str) -> str:
+    return f"{_NUMBER_MARK}{_number(text)}{_NUMBER_MARK}"
 
 
 def _number(text: str) -> str:
@@ -312,7 +346,7 @@ def _number(text: str) -> str:
         return "0"
     # The position of the decimal point, counted from the first digit.
     point = int(exponent or 0) + len(significant) - len(fraction)
-    if 0 < point <= 21:
+    if 0 < point <= _PLAIN_DIGITS_MAX:
         end = digits[point:]
         return f"{sign}{digits[:point].ljust(point, '0')}{'.' if end else ''}{end}"
     if -6 < point <= 0:
