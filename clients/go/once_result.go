@@ -3,6 +3,7 @@ package tenure
 // The stored form of a result. The first caller and all later ones must get equal values.
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -120,6 +121,11 @@ func encodeResult[T any](result T) (media string, body []byte, decoded T, err er
 // int64 in an `any` is decoded as a float64, and loses its last digits.
 func encodesTo(decoded any, original []byte) bool {
 	encoded, _ := json.Marshal(decoded)
+	if bytes.Equal(encoded, original) {
+		return true
+	}
+
+	// A struct in an `any` is decoded as a map, which has another order.
 	before, _ := canonical(original)
 	after, _ := canonical(encoded)
 	return after == before
