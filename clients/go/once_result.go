@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"reflect"
 	"slices"
 	"strings"
@@ -126,9 +127,9 @@ func encodesTo(decoded any, original []byte) bool {
 	}
 
 	// A struct in an `any` is decoded as a map, which has another order.
-	before, _ := canonical(original)
-	after, _ := canonical(encoded)
-	return after == before
+	before, _ := canonical(original, math.MaxInt)
+	after, _ := canonical(encoded, math.MaxInt)
+	return bytes.Equal(after, before)
 }
 
 // hasOnlyUnexportedFields reports whether JSON would reduce a value with content to {}.

@@ -349,8 +349,8 @@ func contentOf(kind, media string, body []byte) []byte {
 		start := bytes.TrimSpace(body)
 		// Many clients send JSON with another Content-Type.
 		if strings.Contains(kind, "json") || len(start) > 0 && (start[0] == '{' || start[0] == '[') {
-			if text, ok := canonical(body); ok {
-				return []byte(text)
+			if text, ok := canonical(body, depthMax); ok {
+				return text
 			}
 		}
 		if kind == "application/x-www-form-urlencoded" {
