@@ -7,6 +7,7 @@ import type { IncomingHttpHeaders, OutgoingHttpHeaders } from "node:http";
 import { isIP } from "node:net";
 
 import type { Body } from "../transport/calls.js";
+import { canonical } from "./canonical.js";
 
 /**
  * Change this name whenever the rules change: fingerprints of different rules cannot be compared.
@@ -17,9 +18,6 @@ const FORGERY_TOKENS = [
   ...["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken"],
   ...["_csrf", "csrf_token"],
 ];
-/** From 2^53 on, a number cannot represent every integer. */
-const EXACT_MAX = 2 ** 53;
-const DEPTH_MAX = 100;
 const SCOPE_BYTES_MAX = 1024;
 const GUEST_KEY_MIN = 16;
 const GUESTS = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
@@ -319,7 +317,7 @@ export function fingerprint(method: string, target: string, headers: IncomingHtt
   return { algorithm: ALGORITHM, digest: sha256(joined(parts)).toString("base64") };
 }
 
-function contentOf(kind: string, type: string, body: Buffer): string | Buffer {
+function contentOf(kind: string, type: string, body: Buffer): Buffer {
   if (kind.startsWith("multipart/")) {
     const fields = partsOf(type, body);
     if (fields) return form(fields);
@@ -368,64 +366,4 @@ function partsOf(type: string, body: Buffer): Field[] | undefined {
     fields.push({ name: bytes(name), file: bytes(file), value: bytes(part.slice(end + 4)) });
   }
   return undefined;
-}
-
-/**
- * The canonical form of a JSON document (RFC 8785), if it has one. A number of 2^53 or more keeps
- * all of its digits.
- */
-function canonical(body: Buffer): string | undefined {
-  try {
-    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body);
-    JSON.parse(text);
-    // `JSON.parse` drops digits and duplicate names, so the document is read a second time.
-    const tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"{}[\],:]+|[{}[\]]/g) ?? [];
-    return written(tokens, { at: 0 }, 0);
-  } catch {
-    return undefined;
-  }
-}
-
-function written(tokens: string[], next: { at: number }, depth: number): string {
-  if (depth > DEPTH_MAX) throw new Error("it has too many levels");
-  const token = tokens[next.at++] as string;
-  const isNext = (end: string) => tokens[next.at] === end && next.at++ > 0;
-  if (token === "[") {
-    const values: string[] = [];
-    while (!isNext("]")) values.push(written(tokens, next, depth + 1));
-    return `[${values.join(",")}]`;
-  }
-  if (token === "{") {
-    const fields = new Map<string, string>();
-    while (!isNext("}")) {
-      const name = JSON.parse(tokens[next.at++] as string) as string;
-      if (fields.has(name)) throw new Error("services disagree which of two equal names counts");
-      fields.set(name, written(tokens, next, depth + 1));
-    }
-    // `sort` compares UTF-16, as the canonical form requires.
-    const names = [...fields.keys()].sort();
-    return `{${names.map((name) => `${string(name)}:${fields.get(name)}`).join(",")}}`;
-  }
-  if (token.startsWith('"')) return string(JSON.parse(token) as string);
-  return /^[-\d]/.test(token) ? number(token) : token;
-}
-
-function string(value: string): string {
-  if (/\p{Surrogate}/u.test(value)) throw new Error("it has a lone surrogate");
-  return JSON.stringify(value);
-}
-
-function number(text: string): string {
-  const value = Number(text);
-  if (!Number.isFinite(value)) throw new Error("the number is too large");
-  if (Math.abs(value) < EXACT_MAX) return String(value === 0 ? 0 : value);
-  const [, sign, whole = "", fraction = "", exponent = "0"] = /^(-?)(\d+)(?:\.(\d+))?(?:e(.*))?$/i.exec(text) ?? [];
-  const significant = `${whole}${fraction}`.replace(/^0+/, "");
-  const digits = significant.replace(/0+$/, "");
-  // The position of the decimal point, from the first digit.
-  const point = Number(exponent) + significant.length - fraction.length;
-  const rest = digits.slice(1);
-  if (point > 21) return `${sign}${digits[0]}${rest && "."}${rest}e+${point - 1}`;
-  const end = digits.slice(point);
-  return `${sign}${digits.slice(0, point).padEnd(point, "0")}${end && "."}${end}`;
 }
