@@ -1,7 +1,9 @@
 """No time is lost between two holders of a lock."""
 
 import asyncio
+import math
 import socket
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -12,6 +14,8 @@ import tenure
 from conftest import Network, Programs, Server
 from patience import LONG, SOON, renew, skip, until
 from tenure._transport.flows import ApiRequest, NoResponse
+from tenure._transport.http import OBSOLETE_POLL, _polls
+from tenure._transport.retries import Route
 from test_locks import force_release, has_ended, has_waiter
 
 
@@ -57,6 +61,56 @@ def test_a_wait_follows_the_renewals_of_its_session(
     tries = [one.body for one in network.requests if one.url.endswith("locks:acquire")]
     assert len(tries) == 2 and len(set(tries)) == 1
     core.close()
+
+
+def open_wait(network: Network) -> ApiRequest:
+    def waits() -> list[ApiRequest]:
+        return [one for one in network.requests if b'"forever": true' in one.body]
+
+    wait: ApiRequest = until(waits, "the wait")[0]
+    return wait
+
+
+def test_a_wait_sleeps_until_the_next_renewal(
+    client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr("tenure._leases.lease.CHECK_EVERY", LONG)
+
+    with ThreadPoolExecutor(1) as thread:
+        with client.lock(name, ttl=LONG):
+            waiting = thread.submit(client.lock(name, ttl=LONG, wait=math.inf).acquire)
+            polls = _polls(open_wait(network))
+            pause = until(lambda: (pause := next(polls)) > SOON and pause, "a long pause")
+        waiting.result(SOON).release()
+
+    assert pause <= LONG / 3 + OBSOLETE_POLL
+
+
+def test_a_wait_does_not_sleep_through_a_departure() -> None:
+    route = Route()
+    has_left = route.departure_check(0)
+
+    def renew_elsewhere() -> float:
+        route.use(1)
+        route.note_idle(LONG)
+        return route.idle_time_left()
+
+    request = ApiRequest("", b"", LONG, is_obsolete=has_left, time_to_change=renew_elsewhere)
+
+    assert list(_polls(request)) == [OBSOLETE_POLL]
+
+
+def test_a_candidate_notices_a_stop_between_renewals(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    stop = threading.Event()
+
+    with ThreadPoolExecutor(1) as thread, client.lock(name, ttl=LONG):
+        thread.submit(client.run_as_leader, name, Mock(), ttl=LONG, stop=stop)
+        try:
+            assert open_wait(network).time_to_change is None
+        finally:
+            stop.set()
 
 
 def cluster_of(client: tenure.Client) -> str:

@@ -593,7 +593,10 @@ def _perform(action: Action, must_stop: Callable[[], bool]) -> Flow[object]:
     if isinstance(action, ApiRequest):
         is_obsolete = action.is_obsolete or (lambda: False)
         action = dataclasses.replace(
-            action, may_join=False, is_obsolete=lambda: must_stop() or is_obsolete()
+            action,
+            may_join=False,
+            is_obsolete=lambda: must_stop() or is_obsolete(),
+            time_to_change=None,  # A stop can come at any time.
         )
     return (yield action)
 

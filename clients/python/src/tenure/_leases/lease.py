@@ -210,10 +210,11 @@ def keep_renewed(
     ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
     renewal."""
     while lease.needs_renewal():
-        pause = lease.pause()
+        # Wake up regularly, because the lease may be ended long before its next renewal.
+        pause = min(lease.pause(), CHECK_EVERY)
         if pause > 0:
-            # Wake up regularly, because the lease may be ended long before its next renewal.
-            yield Pause(min(pause, CHECK_EVERY))
+            lease.route.note_idle(pause)
+            yield Pause(pause)
             continue
         if lease.may_renew is not None and not lease.may_renew():
             yield Pause(PAUSE_MIN)

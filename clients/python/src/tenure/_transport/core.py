@@ -478,7 +478,8 @@ class Core:
                     break
                 retries.begin_try(path)
                 may_batch = not retries.count and may_join(path, body)
-                options = (timeout, may_batch, has_left)
+                idle_time_left = None if follows is None else follows.idle_time_left
+                options = (timeout, may_batch, has_left, idle_time_left)
                 reply = yield ApiRequest(self.members[member] + path, content, *options)
 
             if reply is OBSOLETE:

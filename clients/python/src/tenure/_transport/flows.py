@@ -39,6 +39,8 @@ class ApiRequest:
     """Whether the call may be sent in a batch with other calls."""
     is_obsolete: Callable[[], bool] | None = None
     """Polled while the member is silent. Once it is true, the try ends with `OBSOLETE`."""
+    time_to_change: Callable[[], float] | None = None
+    """Seconds for which `is_obsolete` cannot change, and so needs no polling."""
 
 
 @dataclass

@@ -20,7 +20,7 @@ import select
 import socket
 import ssl
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import (
     Any,
     NamedTuple,
@@ -39,7 +39,7 @@ IDLE_SECONDS = 5.0
 # The limit on idle connections per member. Connections in use need no limit: each caller has at
 # most one.
 IDLE_MAX = 64
-# How often a waiting request checks whether it is obsolete.
+# How often a waiting request checks whether it is obsolete, while that can change.
 OBSOLETE_POLL = 0.1
 
 
@@ -266,15 +266,29 @@ def _receive(connection: socket.socket, request: ApiRequest) -> bytes | None:
         return connection.recv(65536)
 
     deadline = monotonic() + request.timeout
-    connection.settimeout(min(request.timeout, OBSOLETE_POLL))
-    while True:
+    left = request.timeout
+    for pause in _polls(request):
+        connection.settimeout(min(left, pause))
         try:
             return connection.recv(65536)
         except TimeoutError:
-            if monotonic() >= deadline:
+            left = deadline - monotonic()
+            if left <= 0:
                 raise
+    return None
+
+
+def _polls(request: ApiRequest) -> Iterator[float]:
+    """Yields how long to wait for a response before each check, until the request is obsolete."""
+    assert request.is_obsolete is not None
+    yield OBSOLETE_POLL
+
+    while True:
+        # In the other order, a change between the two calls would be noticed late.
+        unchanging = 0 if request.time_to_change is None else request.time_to_change()
         if request.is_obsolete():
-            return None
+            return
+        yield unchanging + OBSOLETE_POLL
 
 
 class Connection(asyncio.Protocol):
@@ -309,9 +323,12 @@ class Connection(asyncio.Protocol):
         transport.write(data)
         self._timer = loop.call_later(request.timeout, check, progress())
         try:
-            while request.is_obsolete is not None and not self._reply.done():
-                await asyncio.wait([self._reply], timeout=OBSOLETE_POLL)
-                if request.is_obsolete():
+            if request.is_obsolete is not None:
+                for pause in _polls(request):
+                    await asyncio.wait([self._reply], timeout=pause)
+                    if self._reply.done():
+                        break
+                else:
                     self._end(OBSOLETE)
             return await self._reply
         finally:

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .clock import Duration, now
+from .clock import Duration, monotonic, now
 from .context import BegunWork, current_context, wait_left
 from .dns import LOOKUP_WAIT_MAX, wait_for_any
 from .durations import seconds_of
@@ -51,6 +51,14 @@ class Route:
     def __init__(self) -> None:
         self._departures: dict[int, int] = {}
         """How often the renewals have left or bypassed each member that a wait has used."""
+        self._idle_until = 0.0
+
+    def note_idle(self, seconds: float) -> None:
+        """No renewal begins during the next `seconds`, so the waits can sleep that long."""
+        self._idle_until = monotonic() + seconds
+
+    def idle_time_left(self) -> float:
+        return max(self._idle_until - monotonic(), 0)
 
     def use(self, member: int) -> None:
         """A renewal goes to `member`. Another call may have moved the client there, and then no
