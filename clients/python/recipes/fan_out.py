@@ -11,8 +11,8 @@ def bill_month(job: tenure.Job) -> str:
     db = sqlite3.connect("shop.db")
 
     def fan_out(step: tenure.Attempt) -> float:
-        for [invoice] in db.execute(UNPAID, [job.text]).fetchall():
-            tenure.enqueue("invoices", invoice, key=invoice)
+        rows = db.execute(UNPAID, [job.text])
+        tenure.enqueue_many("invoices", (tenure.NewJob(id, key=id) for [id] in rows))
         return time.time() + 3600
 
     deadline = job.step("fan-out", fan_out, on_unknown="retry")

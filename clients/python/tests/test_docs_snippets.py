@@ -306,6 +306,14 @@ def test_a_tenant_does_not_wait_for_the_backlog_of_another() -> None:
     assert "contacts.csv" in deliveries("imports", 4)[:2]
 
 
+def test_a_repeated_bulk_enqueue_adds_each_job_once(tenure_server: Server) -> None:
+    for _ in range(2):
+        page = run_example(JOBS, "tenure.enqueue_many", users=["ada", "bob"])
+
+    assert [handle.duplicate for handle in page["handles"]] == [True, True]
+    assert deliveries("news", 2) == ['{"to":"ada"}', '{"to":"bob"}']
+
+
 def test_a_batch_adds_all_of_its_jobs() -> None:
     run_example(JOBS, "tenure.Transaction")
 

@@ -252,3 +252,14 @@ trace.set_tracer_provider(provider)
 def test_the_client_works_without_opentelemetry(programs: Programs, name: str) -> None:
     setup = "import sitecustomize; assert 'opentelemetry' not in sys.modules"
     assert programs.run_bare("-c", PROGRAM.replace("SETUP", setup), name) == "done\n"
+
+
+def test_each_piece_of_a_bulk_enqueue_has_a_span_that_its_jobs_carry(
+    client: tenure.Client, name: str, traces: Traces
+) -> None:
+    jobs = client.enqueue_many(name, [tenure.NewJob("")] * 102)
+
+    first, second = traces.named(f"send {name}")
+    assert first.attributes["messaging.batch.message_count"] == 100
+    for job, span in [(jobs[0], first), (jobs[99], first), (jobs[100], second)]:
+        assert f"{span.context.span_id:016x}" in read_job(client, job.id)["traceparent"]

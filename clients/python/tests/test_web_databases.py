@@ -69,6 +69,17 @@ def test_a_refused_enqueue_adds_no_job_and_shows_what_does(
     assert client.job(queue=name, key=1).status().state == "ready"
 
 
+def test_a_bulk_enqueue_in_a_transaction_must_be_allowed(client: tenure.Client, name: str) -> None:
+    jobs = [tenure.NewJob("", key=1)]
+
+    with transaction.atomic():
+        with pytest.raises(tenure.InvalidError, match="add_to_outbox"):
+            client.enqueue_many(name, jobs)
+        [job] = client.enqueue_many(name, jobs, allow_transaction=True)
+
+    assert not job.duplicate
+
+
 def test_a_manual_transaction_is_refused(use: Callable[..., None]) -> None:
     transaction.set_autocommit(False)
     try:

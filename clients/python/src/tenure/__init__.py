@@ -14,6 +14,7 @@ from ._default import (
     configure_queue,
     counter,
     enqueue,
+    enqueue_many,
     exit_on_sigterm,
     follow_leader,
     get,
@@ -37,6 +38,7 @@ from ._default import (
     worker,
 )
 from ._jobs.async_worker import AsyncWorker
+from ._jobs.bulk import EnqueueManyError, NewJob
 from ._jobs.cleanup import EndedJob, StepOutcome
 from ._jobs.handles import (
     AsyncEnqueuedJob,
@@ -136,6 +138,7 @@ __all__ = [
     "DroppedValue",
     "DuplicateError",
     "EndedJob",
+    "EnqueueManyError",
     "EnqueuedJob",
     "Failed",
     "FailedError",
@@ -156,6 +159,7 @@ __all__ = [
     "LostError",
     "MismatchError",
     "NeedsReconcileError",
+    "NewJob",
     "NotDone",
     "NotFoundError",
     "NotRetainedError",
@@ -196,6 +200,7 @@ __all__ = [
     "counter",
     "effect_key",
     "enqueue",
+    "enqueue_many",
     "exit_on_sigterm",
     "follow_leader",
     "get",

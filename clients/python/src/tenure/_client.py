@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import builtins
 import functools
 import math
 import os
 import ssl
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import (
     Any,
     Literal,
@@ -14,9 +15,11 @@ from typing import (
     cast,
 )
 
+from ._jobs import bulk as _bulk
 from ._jobs import queues as _queues
 from ._jobs.async_worker import AsyncWorker
 from ._jobs.attempt import GRACE
+from ._jobs.bulk import NewJob
 from ._jobs.handles import AsyncEnqueuedJob, AsyncJobHandle, JobHandle
 from ._jobs.queues import AsyncSchedule, JobOptions, Schedule
 from ._jobs.thread_worker import Worker
@@ -325,6 +328,7 @@ class Client(ClientBase[Lock, Worker]):
     get_leader = blocking(_locks.get_leader)
     once = cast(BlockingOnce, blocking(_work.once))
     enqueue = blocking(_queues.enqueue)
+    enqueue_many = blocking(_bulk.enqueue_many)
     configure_queue = blocking(_queues.configure_queue)
     issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
@@ -638,6 +642,13 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
             _queues.add_job(self, queue, payload, options, allow_transaction), "enqueue"
         )
         return AsyncEnqueuedJob(self._core, queue, options.get("key"), added)
+
+    async def enqueue_many(
+        self, queue: str, jobs: Iterable[NewJob], *, allow_transaction: bool = False
+    ) -> builtins.list[AsyncEnqueuedJob]:
+        """Adds any number of jobs to a queue. See `Client.enqueue_many`."""
+        flow = _bulk.add_jobs(self, AsyncEnqueuedJob, queue, jobs, allow_transaction)
+        return await self._core.run_async(flow, "enqueue_many")
 
     async def watch(
         self, prefix: str, *, existing: bool = False, from_revision: int | None = None

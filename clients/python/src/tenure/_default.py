@@ -48,6 +48,7 @@ def _of_default[**P, T](
 configure_queue = _of_default(Client.configure_queue)
 counter = _of_default(Client.counter)
 enqueue = _of_default(Client.enqueue)
+enqueue_many = _of_default(Client.enqueue_many)
 follow_leader = _of_default(Client.follow_leader)
 get = _of_default(Client.get)
 get_leader = _of_default(Client.get_leader)

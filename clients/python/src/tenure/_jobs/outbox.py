@@ -23,9 +23,8 @@ from .._transport import traces
 from .._transport.clock import Duration
 from .._transport.core import Json, given, read_payload
 from .._transport.errors import InvalidError
-from .queues import JobOptions, new_job
+from .queues import JobOptions, check_payload_size, new_job
 
-PAYLOAD_BYTES_MAX = 256 * 1024
 QUEUE_BYTES_MAX = 255
 KEY_RETENTION_MS_MIN = 7 * 24 * 3600 * 1000
 # The table refuses earlier times, which it takes for seconds.
@@ -203,11 +202,7 @@ def _take_payload(job: Json) -> str:
 
     if "\0" in text:
         raise InvalidError("the outbox needs a payload without NUL: encode it as base64")
-    if len(encoded) > PAYLOAD_BYTES_MAX:
-        raise InvalidError(
-            f"the payload has {len(encoded)} bytes, and the limit is 256 KiB: "
-            "store the data in your database, and pass its id"
-        )
+    check_payload_size(encoded)
 
     job.pop("payload", None)
     job.pop("payload_bytes", None)

@@ -12,13 +12,15 @@ from .._once.keys import Id, id_text, key_fields
 from .._once.results import to_json
 from .._transport import core, traces
 from .._transport.clock import Duration
-from .._transport.core import Json, given
+from .._transport.core import Core, Json, given
 from .._transport.durations import milliseconds
 from .._transport.errors import InvalidError, NotFoundError, describe_job, is_missing_namespace
 from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
 from .handles import EnqueuedJob
 
 log = logging.getLogger("tenure")
+
+PAYLOAD_BYTES_MAX = 256 * 1024
 
 _DURATIONS = {
     "delay": "delay_ms",
@@ -106,15 +108,27 @@ def add_job(
     if not allow_transaction:
         django_db.refuse_enqueue(queue)
 
+    [added] = yield from send_jobs(on._core, queue, [job])
+    return added
+
+
+def send_jobs(core: Core, queue: str, jobs: list[Json]) -> Flow[list[Json]]:
+    """Adds all of the jobs in one call, or none. Returns the server's result for each."""
     with traces.send_span(queue) as span:
-        request = {"queue": queue, "jobs": [span.inject(job)]}
-        response = yield from on._core.change("/v1/queues:enqueue", request)
-        id = str(response["jobs"][0]["id"])
-        span.set("messaging.message.id", id)
-    if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
-        holder = describe_job(id, job.get("key"))
-        log.warning("nothing was added to `%s`: %s has this key, and is %s", queue, holder, state)
-    return dict(response["jobs"][0])
+        request = {"queue": queue, "jobs": [span.inject(job) for job in jobs]}
+        response = yield from core.change("/v1/queues:enqueue", request)
+        results: list[Json] = response["jobs"]
+        if len(jobs) == 1:
+            span.set("messaging.message.id", str(results[0]["id"]))
+        else:
+            span.set("messaging.batch.message_count", len(jobs))
+
+    for job, added in zip(jobs, results, strict=True):
+        if (state := added.get("state")) in ("dead", "cancelled"):
+            holder = describe_job(added["id"], job.get("key"))
+            message = "nothing was added to `%s`: %s has this key, and is %s"
+            log.warning(message, queue, holder, state)
+    return results
 
 
 def configure_queue(
@@ -223,6 +237,14 @@ def check_merge(payload: object, options: JobOptions) -> None:
         'merge_key keeps only one payload, so say which: on_duplicate="replace" keeps the newer '
         'one, and on_duplicate="return" the first one'
     )
+
+
+def check_payload_size(encoded: bytes) -> None:
+    if len(encoded) > PAYLOAD_BYTES_MAX:
+        raise InvalidError(
+            f"the payload has {len(encoded)} bytes, and the limit is 256 KiB: "
+            "store the data in your database, and pass its id"
+        )
 
 
 def _choice(label: str, value: str, choices: dict[str, str]) -> str:
