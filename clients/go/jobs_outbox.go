@@ -20,8 +20,7 @@ const (
 	// outboxCall is the name by which a handler's scope knows AddToOutbox.
 	outboxCall = "outbox:add"
 
-	queueNameMax     = 255
-	outboxPayloadMax = 256 << 10
+	queueNameMax = 255
 	// outboxKeyRetentionMin is how long a key must catch a row that the relay sends again.
 	outboxKeyRetentionMin = 7 * 24 * time.Hour
 )
@@ -130,9 +129,8 @@ func newOutboxRow(queue string, payload []byte, fields Fields) (row outboxRow, e
 	switch {
 	case queue == "" || len(queue) > queueNameMax || strings.ContainsRune(queue, 0):
 		return row, invalid("queue names must be 1 to %d bytes long and cannot contain NUL", queueNameMax)
-	case len(payload) > outboxPayloadMax:
-		return row, invalid("the payload has %d bytes, but the limit is 256 KiB: "+
-			"store the data elsewhere, and pass its id", len(payload))
+	case len(payload) > payloadMax:
+		return row, payloadTooLarge(payload)
 	case !utf8.Valid(payload) || bytes.ContainsRune(payload, 0):
 		return row, invalid("a payload in the outbox must be UTF-8 text without NUL: encode it, as with base64")
 	}

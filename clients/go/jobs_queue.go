@@ -2,6 +2,8 @@ package tenure
 
 import (
 	"context"
+	"encoding/json"
+	"fmt"
 	"maps"
 	"time"
 )
@@ -117,29 +119,192 @@ func (o options) job(payload []byte) (Fields, error) {
 // warning is logged.
 func (c *Client) Enqueue(
 	ctx context.Context, queue string, payload []byte, options ...JobOption,
-) (added EnqueuedJob, err error) {
+) (EnqueuedJob, error) {
 	job, err := newJob(payload, options)
 	if err != nil {
-		return added, err
+		return EnqueuedJob{}, err
 	}
+
+	added, err := c.enqueuePiece(ctx, queue, []Fields{job})
+	if err != nil {
+		return EnqueuedJob{}, err
+	}
+	return added[0], nil
+}
+
+// enqueuePiece adds jobs in one request: all of them, or none.
+func (c *Client) enqueuePiece(ctx context.Context, queue string, jobs []Fields) (_ []EnqueuedJob, err error) {
 	defer observeFailure(ctx, &err)
 	ctx, endSpan := c.tracer.StartSend(unobserved(ctx), queue)
-	defer func() { endSpan(added.ID, err) }()
-	job = c.traceContext(ctx).addToJob(job)
+	onlyID := ""
+	defer func() { endSpan(onlyID, err) }()
+
+	trace := c.traceContext(ctx)
+	traced := make([]Fields, len(jobs))
+	for i, job := range jobs {
+		traced[i] = trace.addToJob(job)
+	}
+
 	var reply struct{ Jobs []EnqueuedJob }
-	err = c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": []Fields{job}}, &reply)
-	if err != nil || len(reply.Jobs) == 0 {
-		return added, err
+	if err := c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": traced}, &reply); err != nil {
+		return nil, err
 	}
-	added = reply.Jobs[0]
-	added.client, added.queue = c, queue
-	added.key, _ = job["key"].(string)
-	if willNotRun(added.State) {
-		c.log.Warn("tenure: nothing was enqueued, because the key belongs to a job that will not run",
-			"queue", queue, "job", added.ID, "key", added.key, "state", added.State)
+
+	all := make([]EnqueuedJob, len(jobs))
+	copy(all, reply.Jobs)
+	for i := range all {
+		added := &all[i]
+		added.client, added.queue = c, queue
+		added.key, _ = jobs[i]["key"].(string)
+		if willNotRun(added.State) {
+			c.log.Warn("tenure: nothing was enqueued, because the key belongs to a job that will not run",
+				"queue", queue, "job", added.ID, "key", added.key, "state", added.State)
+		}
 	}
-	return added, nil
+	if len(all) == 1 {
+		onlyID = all[0].ID
+	}
+	return all, nil
 }
+
+const (
+	// The server's limits.
+	payloadMax   = 256 << 10
+	pieceJobsMax = 100
+
+	// The size of the largest payload, so that a server whose request limit is lowered accepts every
+	// piece as long as it accepts every single job.
+	pieceBytesMax = payloadMax
+)
+
+func payloadTooLarge(payload []byte) error {
+	return invalid("the payload has %d bytes, but the limit is 256 KiB: "+
+		"store the data elsewhere, and pass its id", len(payload))
+}
+
+// NewJob is a job for EnqueueMany, with the arguments of Enqueue.
+type NewJob struct {
+	Payload []byte      // what the handler gets
+	Options []JobOption // such as an IdempotencyKey
+}
+
+// EnqueueMany adds any number of jobs to a queue, and returns what Enqueue would for each. It checks
+// all jobs first, and then sends them in order, in pieces of up to 100.
+//
+// The call is not atomic. If a piece fails, it stops and returns an [*EnqueueManyError]. Give each
+// job an IdempotencyKey, so that you can repeat the whole call.
+func (c *Client) EnqueueMany(ctx context.Context, queue string, jobs []NewJob) ([]EnqueuedJob, error) {
+	pieces, err := piecesOf(jobs)
+	if err != nil {
+		return nil, err
+	}
+
+	all := make([]EnqueuedJob, 0, len(jobs))
+	for _, piece := range pieces {
+		added, err := c.enqueuePiece(ctx, queue, piece)
+		if err != nil {
+			return nil, newEnqueueManyError(err, all, len(piece), len(jobs))
+		}
+		all = append(all, added...)
+	}
+	return all, nil
+}
+
+// piecesOf checks jobs, and divides them into requests.
+func piecesOf(jobs []NewJob) ([][]Fields, error) {
+	var pieces [][]Fields
+	pieceBytes := 0
+
+	for i, given := range jobs {
+		job, size, err := given.check()
+		if err != nil {
+			return nil, fmt.Errorf("jobs[%d]: %w", i, err)
+		}
+
+		last := len(pieces) - 1
+		if last >= 0 && len(pieces[last]) < pieceJobsMax && pieceBytes+size <= pieceBytesMax {
+			pieces[last] = append(pieces[last], job)
+			pieceBytes += size
+		} else {
+			pieces = append(pieces, []Fields{job})
+			pieceBytes = size
+		}
+	}
+	return pieces, nil
+}
+
+// check returns a job's fields, and their size in a request.
+func (j NewJob) check() (job Fields, size int, err error) {
+	// The server would refuse the payload too, but only after the earlier pieces.
+	if len(j.Payload) > payloadMax {
+		return nil, 0, payloadTooLarge(j.Payload)
+	}
+	if job, err = newJob(j.Payload, j.Options); err != nil {
+		return nil, 0, err
+	}
+
+	text, err := json.Marshal(job)
+	if err != nil {
+		return nil, 0, invalid("%v", err)
+	}
+	return job, len(text), nil
+}
+
+// EnqueueStatus says what has become of a job in a failed EnqueueMany.
+type EnqueueStatus string
+
+// The values of EnqueueStatus.
+const (
+	Enqueued       EnqueueStatus = "enqueued"     // it was added, or is a duplicate
+	EnqueueUnknown EnqueueStatus = "unknown"      // it was sent, and may have been added
+	NotEnqueued    EnqueueStatus = "not-enqueued" // its piece was refused, or was never sent
+)
+
+// EnqueueOutcome is the outcome of one job in a failed EnqueueMany.
+type EnqueueOutcome struct {
+	Status EnqueueStatus // what has become of the job
+	Job    EnqueuedJob   // set if the status is Enqueued
+}
+
+// EnqueueManyError means that EnqueueMany has stopped at a piece that failed.
+type EnqueueManyError struct {
+	Outcomes []EnqueueOutcome // one for each job, in order
+	// Err is the error of that piece. Even if it is a refusal or ErrUnavailable, the earlier pieces
+	// stay enqueued.
+	Err error
+}
+
+func newEnqueueManyError(cause error, added []EnqueuedJob, pieceJobs, allJobs int) *EnqueueManyError {
+	// errors.Is could also find the unknown outcome of a step that has ended the caller's attempt.
+	failed, _ := cause.(*failure)
+	isUnknown := failed != nil && failed.kind == ErrUnknown
+
+	outcomes := make([]EnqueueOutcome, allJobs)
+	for i := range outcomes {
+		switch {
+		case i < len(added):
+			outcomes[i] = EnqueueOutcome{Enqueued, added[i]}
+		case isUnknown && i < len(added)+pieceJobs:
+			outcomes[i].Status = EnqueueUnknown
+		default:
+			outcomes[i].Status = NotEnqueued
+		}
+	}
+	return &EnqueueManyError{outcomes, cause}
+}
+
+// Error counts the outcomes, and names the cause.
+func (e *EnqueueManyError) Error() string {
+	counts := map[EnqueueStatus]int{}
+	for _, outcome := range e.Outcomes {
+		counts[outcome.Status]++
+	}
+	return fmt.Sprintf("enqueued %d of %d jobs (%d unknown): %v",
+		counts[Enqueued], len(e.Outcomes), counts[EnqueueUnknown], e.Err)
+}
+
+// Unwrap returns Err.
+func (e *EnqueueManyError) Unwrap() error { return e.Err }
 
 // RateLimit limits a queue to this many deliveries in any period, over all workers and including
 // retries. They are spread evenly. With 0 deliveries, which is the default, there is no limit. The

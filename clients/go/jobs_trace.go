@@ -15,8 +15,8 @@ const headersMax = 8192
 // Each Start method starts a span, and returns a function that the client calls once to end it.
 // A snooze is not a failure, so that function gets nil for it.
 type Tracer interface {
-	// StartSend is called by Enqueue and AddToOutbox. The job carries the returned context. A job in
-	// the outbox has no id yet, so its span ends with an empty one.
+	// StartSend is called by Enqueue and AddToOutbox, and for each piece of EnqueueMany. The jobs
+	// carry the returned context. The id is empty for several jobs, and for a job in the outbox.
 	StartSend(ctx context.Context, queue string) (context.Context, func(id string, err error))
 	// StartProcess is called for each attempt of a job. The handler gets the returned context.
 	StartProcess(ctx context.Context, job *Job) (context.Context, func(err error))

@@ -87,6 +87,29 @@ func TestTheHandleReturnsTheResultOfItsJob(t *testing.T) {
 	check(t, example())
 }
 
+func TestARepeatOfTheNewsletterAddsNoMail(t *testing.T) {
+	ctx, client, _ := start(t)
+	users := []string{"ada", "bob"}
+	example := func() []tenure.EnqueuedJob {
+		var mails []tenure.NewJob
+		for _, user := range users {
+			key := tenure.IdempotencyKey("news-7-" + user)
+			mails = append(mails, tenure.NewJob{Payload: []byte(user), Options: []tenure.JobOption{key}})
+		}
+		added, err := client.EnqueueMany(ctx, "mails", mails)
+
+		check(t, err)
+		return added
+	}
+
+	first, repeat := example(), example()
+
+	for i := range users {
+		wantsEqual(t, repeat[i].ID, first[i].ID)
+		wantsEqual(t, []bool{first[i].Duplicate, repeat[i].Duplicate}, []bool{false, true})
+	}
+}
+
 func TestTheTimeLimitIsTheDeadlineOfTheDownload(t *testing.T) {
 	ctx, client, _ := start(t)
 	deadlines := make(chan time.Time, 1)

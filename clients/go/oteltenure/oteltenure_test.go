@@ -121,6 +121,21 @@ func (f fixture) last(name string, kind trace.SpanKind, attributes ...string) tr
 	return span
 }
 
+func TestTheJobsOfAPieceShareItsSpan(t *testing.T) {
+	f := start(t)
+
+	_, err := f.client.EnqueueMany(f.ctx, t.Name(), make([]tenure.NewJob, 2))
+
+	check(t, err)
+	send := f.last("send "+t.Name(), trace.SpanKindProducer)
+	for range 2 {
+		job, _ := f.work(succeed, tenure.Concurrency(1))
+		if want := fmt.Sprintf("00-%s-%s-01", f.request.TraceID(), send.SpanContext.SpanID()); job.Traceparent != want {
+			t.Fatalf("got %q, not %q", job.Traceparent, want)
+		}
+	}
+}
+
 func TestATraceFollowsARequestIntoItsJob(t *testing.T) {
 	f := start(t)
 	state, err := trace.ParseTraceState("shop=7")
