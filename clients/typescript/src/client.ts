@@ -1,7 +1,7 @@
 // The client, with one method for each feature of Tenure. It puts the parts together: `transport`,
 // `leases`, `once`, `jobs`, `web` and `primitives`. Each part uses only the parts before it.
 
-import { enqueue, ENQUEUE_OPTIONS, type EnqueueOptions } from "./jobs/enqueue.js";
+import { enqueue, ENQUEUE_OPTIONS, enqueueMany, type EnqueueOptions, type NewJob } from "./jobs/enqueue.js";
 import type { Job } from "./jobs/job.js";
 import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
 import { QUEUE_OPTIONS, type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
@@ -291,6 +291,17 @@ export class Client {
   async enqueue(queue: string, payload: unknown, ...rest: [options?: EnqueueOptions]): Promise<EnqueuedJob> {
     const options = optionsOf("enqueue", rest, ENQUEUE_OPTIONS);
     return named("enqueue", enqueue(this.#calls, queue, payload, options));
+  }
+
+  /**
+   * Adds any number of jobs to a queue, and returns what `enqueue` would for each. It checks all
+   * jobs first, and then sends them in order, in pieces of up to 100.
+   *
+   * The call is not atomic. If a piece fails, it stops and throws an `EnqueueManyError`. Give each
+   * job a `key`, so that you can repeat the whole call.
+   */
+  async enqueueMany(queue: string, jobs: readonly NewJob[], ...rest: [options?: CallOptions]): Promise<EnqueuedJob[]> {
+    return enqueueMany(this.#calls, queue, jobs, optionsOf("enqueueMany", rest, CALL_OPTIONS));
   }
 
   /** Returns the handle of the job with this id, or with this key in a queue. It makes no call. */

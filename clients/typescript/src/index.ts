@@ -3,7 +3,13 @@ export type { CallOptions, ClientOptions } from "./transport/calls.js";
 export { Client } from "./client.js";
 export type { EndedJob, StepOutcome } from "./jobs/cleanup.js";
 export type { Duration, Wait } from "./transport/duration.js";
-export type { EnqueueOptions, JobOptions } from "./jobs/enqueue.js";
+export {
+  EnqueueManyError,
+  type EnqueueOptions,
+  type EnqueueOutcome,
+  type JobOptions,
+  type NewJob,
+} from "./jobs/enqueue.js";
 export {
   AttemptEndedError,
   CompactedError,

@@ -693,6 +693,15 @@ describe("the client's own pages", () => {
     assert.equal(charge.calls.length, 1);
   });
 
+  const newsletter = example(GUIDE, "enqueueMany");
+  test("a repeat of the newsletter adds no mail", async (t) => {
+    const { client } = await setUp(t);
+    const send = () => run(newsletter, { client, users: ["ada", "bob"] }, "added.map((job) => job.duplicate)");
+
+    assert.deepEqual(await send(), [false, false]);
+    assert.deepEqual(await send(), [true, true]);
+  });
+
   const traces = example(GUIDE, "NodeTracerProvider");
   test("the registered SDK exports the client's spans", async (t) => {
     await setUp(t);

@@ -46,6 +46,7 @@ async function callsOf(client: any): Promise<[known: string, call: (...options: 
     method("existing", client, "watch", "a"),
     method("caller", client, "idempotent"),
     method("key", client, "enqueue", "a", "b"),
+    method("signal", client, "enqueueMany", "a", [{ payload: "b" }]),
     method("rateLimit", client, "configureQueue", "a"),
     method("default", client, "settings", "a"),
     method("count", client, "next", "a"),

@@ -69,6 +69,16 @@ test("a trace follows a request into its job", async () => {
   assert.equal(processed.status.code, SpanStatusCode.UNSET);
 });
 
+test("the jobs of a piece share its span", async () => {
+  const added = await inRequest(() => client.enqueueMany("pieces", [{ payload: "a" }, { payload: "b" }]));
+
+  const sent = last("send pieces");
+  assert.equal(sent.attributes["messaging.message.id"], undefined);
+  assert.equal(sent.attributes["messaging.batch.message_count"], 2);
+  for (const { id } of added)
+    assert.equal((await jobOf(id)).traceparent, `00-${traceId}-${sent.spanContext().spanId}-01`);
+});
+
 test("a job without a valid context starts a new trace", async () => {
   for (const invalid of ["", "nonsense", `${traceparent}-more`, `00-${"0".repeat(32)}-${spanId}-01`]) {
     await client.change("queues:enqueue", { queue: "orphans", jobs: [{ payload: "", traceparent: invalid }] });

@@ -3,18 +3,79 @@
 import { types } from "node:util";
 
 import { type Id, idText } from "../once/keys.js";
-import { content, type KnownOptions, refuseMissing } from "../transport/arguments.js";
+import { checkOptions, content, type KnownOptions, refuseMissing } from "../transport/arguments.js";
 import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
+import { brand } from "../transport/copies.js";
 import { type Duration, millis, millisOr, retentionMillis } from "../transport/duration.js";
-import { InvalidError, jobLabel, warn } from "../transport/errors.js";
+import {
+  AttemptEndedError,
+  InvalidError,
+  jobLabel,
+  named,
+  RefusedError,
+  TenureError,
+  UnavailableError,
+  warn,
+} from "../transport/errors.js";
+import { messageOf } from "../transport/thrown.js";
 import { messagingSpan, traceFields } from "../transport/tracing.js";
 import { type EnqueuedJob, JobHandle } from "./job-handle.js";
 import { willNotRun } from "./job-result.js";
 
 const ON_DUPLICATE = { return: "RETURN_EXISTING", replace: "REPLACE_PAYLOAD", error: "ERROR" };
+// The server's limits.
+const PAYLOAD_BYTES_MAX = 256 * 1024;
+const PIECE_JOBS_MAX = 100;
+/**
+ * The size of the largest payload, so that a server whose request limit is lowered accepts every
+ * piece as long as it accepts every single job.
+ */
+const PIECE_BYTES_MAX = PAYLOAD_BYTES_MAX;
 
 /** The options of `enqueue`. */
 export interface EnqueueOptions extends JobOptions, CallOptions {}
+
+/** A job for `enqueueMany`. */
+export interface NewJob extends JobOptions {
+  /** A payload that is not text or bytes becomes JSON. */
+  payload: unknown;
+}
+
+/** What has become of a job in a failed `enqueueMany`. */
+export type EnqueueOutcome =
+  | {
+      /** It was added, or is a duplicate. */
+      status: "enqueued";
+      /** What `enqueue` would have returned. */
+      job: EnqueuedJob;
+    }
+  | {
+      /** With `unknown`, it was sent, and may have been added. */
+      status: "unknown" | "not-enqueued";
+    };
+
+/**
+ * `enqueueMany` has stopped at a piece that failed, whose error is the `cause`. The earlier pieces
+ * stay enqueued.
+ */
+export class EnqueueManyError extends TenureError {
+  /** One for each job, in order. */
+  readonly outcomes: readonly EnqueueOutcome[];
+
+  /** @internal */
+  constructor(cause: unknown, added: EnqueuedJob[], unknownJobs: number, allJobs: number) {
+    const message = `enqueued ${added.length} of ${allJobs} jobs (${unknownJobs} unknown): ${messageOf(cause)}`;
+    super("ENQUEUE_MANY", message, { cause });
+
+    this.outcomes = Array.from({ length: allJobs }, (_, at) => {
+      const job = added[at];
+      if (job) return { status: "enqueued", job };
+      return { status: at < added.length + unknownJobs ? "unknown" : "not-enqueued" };
+    });
+  }
+}
+
+brand({ EnqueueManyError });
 
 /** When and how a job is delivered. */
 export interface JobOptions {
@@ -101,6 +162,8 @@ export const JOB_OPTIONS: KnownOptions<JobOptions> = {
 /** @internal */
 export const ENQUEUE_OPTIONS: KnownOptions<EnqueueOptions> = { ...JOB_OPTIONS, ...CALL_OPTIONS };
 
+const NEW_JOB_FIELDS: KnownOptions<NewJob> = { ...JOB_OPTIONS, payload: "other" };
+
 /** A new job in the JSON of the API. */
 export function newJob(payload: unknown, options: JobOptions): Body {
   const { delay, at, mergeKey, mergeUntil = "started", onDuplicate } = options;
@@ -156,6 +219,15 @@ export function refuseSilentMerge(job: unknown, hint: string): void {
   if ((payload || payload_bytes) && merge_key && !on_duplicate) throw new InvalidError(hint);
 }
 
+/** Throws if the server would refuse the size of a payload in the JSON of the API. */
+export function checkPayloadSize({ payload, payload_bytes }: Body): void {
+  const bytes =
+    typeof payload === "string" ? Buffer.byteLength(payload) : Buffer.byteLength(payload_bytes as string, "base64");
+  if (bytes > PAYLOAD_BYTES_MAX) {
+    throw new InvalidError(`payload: ${bytes} bytes exceed 256 KiB. Store the data elsewhere, and pass its id`);
+  }
+}
+
 /** Adds one job to a queue. For a duplicate, it returns the earlier job. */
 export async function enqueue(
   calls: Calls,
@@ -163,25 +235,95 @@ export async function enqueue(
   payload: unknown,
   options: EnqueueOptions,
 ): Promise<EnqueuedJob> {
-  const { headers, signal } = options;
-  const job = mergeableJob(payload, options);
+  const [added] = await enqueuePiece(calls, queue, [mergeableJob(payload, options)], options.signal);
+  return added as EnqueuedJob;
+}
 
-  const span = messagingSpan("send", queue);
+/** Checks all jobs, and then adds them in order, one piece after the other. */
+export async function enqueueMany(
+  calls: Calls,
+  queue: string,
+  jobs: readonly NewJob[],
+  { signal }: CallOptions,
+): Promise<EnqueuedJob[]> {
+  if (!Array.isArray(jobs)) throw new InvalidError("jobs: give an array, such as [{ payload, key }]");
+  // The caller may change its array during the call.
+  const checked = Array.from(jobs, checkedJob);
+
+  const added: EnqueuedJob[] = [];
+  for (const piece of piecesOf(checked)) {
+    const wasAborted = signal?.aborted === true;
+    try {
+      added.push(...(await named("enqueueMany", enqueuePiece(calls, queue, piece, signal))));
+    } catch (cause) {
+      // Handlers, and the listener for unhandled rejections, recognize this error by its class.
+      if (cause instanceof AttemptEndedError) throw cause;
+
+      const hadNoEffect =
+        wasAborted || [RefusedError, UnavailableError, InvalidError].some((kind) => cause instanceof kind);
+      throw new EnqueueManyError(cause, added, hadNoEffect ? 0 : piece.length, checked.length);
+    }
+  }
+  return added;
+}
+
+/** Like `mergeableJob`, but its errors name the job. */
+function checkedJob(job: NewJob, index: number): Body {
+  try {
+    checkOptions("a job of enqueueMany", job, NEW_JOB_FIELDS);
+    const body = mergeableJob(job?.payload, job ?? {});
+    // The server would refuse the payload too, but only after the earlier pieces.
+    checkPayloadSize(body);
+    return body;
+  } catch (error) {
+    if (error instanceof InvalidError) throw new InvalidError(`jobs[${index}]: ${error.message}`);
+    throw error;
+  }
+}
+
+function piecesOf(jobs: Body[]): Body[][] {
+  const pieces: Body[][] = [];
+  let pieceBytes = 0;
+
+  for (const job of jobs) {
+    const bytes = Buffer.byteLength(JSON.stringify(job));
+    const last = pieces.at(-1);
+    if (last && last.length < PIECE_JOBS_MAX && pieceBytes + bytes <= PIECE_BYTES_MAX) {
+      last.push(job);
+      pieceBytes += bytes;
+    } else {
+      pieces.push([job]);
+      pieceBytes = bytes;
+    }
+  }
+  return pieces;
+}
+
+/** Adds jobs in one request: all of them, or none. */
+function enqueuePiece(
+  calls: Calls,
+  queue: string,
+  jobs: Body[],
+  signal: AbortSignal | undefined,
+): Promise<EnqueuedJob[]> {
+  const span = messagingSpan("send", queue, jobs.length > 1 ? { "messaging.batch.message_count": jobs.length } : {});
   return span.endAfter(async () => {
-    // The job carries this span's context to its worker.
-    const trace = span.run(() => traceFields(headers));
-    Object.assign(job, trace);
+    // Each job carries this span's context to its worker.
+    span.run(() => jobs.forEach((job) => Object.assign(job, traceFields(job.headers as object | undefined))));
 
     type EnqueueResponse = { jobs: { id: string; duplicate: boolean; state?: string }[] };
-    const response = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs: [job] }, { signal });
-    const { id = "", duplicate = false, state } = response.jobs[0] ?? {};
-    const key = job.key as string | undefined;
-    if (willNotRun(state)) {
-      warn(`nothing was added to \`${queue}\`: ${jobLabel(id, key)} has this key, and is ${state}`);
-    }
+    const response = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs }, { signal });
 
-    span.set("messaging.message.id", id);
-    const handle = new JobHandle(calls, { id, queue, key });
-    return Object.assign(handle, { id, duplicate, state });
+    return jobs.map((job, at) => {
+      const { id = "", duplicate = false, state } = response.jobs[at] ?? {};
+      const key = job.key as string | undefined;
+      if (willNotRun(state)) {
+        warn(`nothing was added to \`${queue}\`: ${jobLabel(id, key)} has this key, and is ${state}`);
+      }
+
+      if (jobs.length === 1) span.set("messaging.message.id", id);
+      const handle = new JobHandle(calls, { id, queue, key });
+      return Object.assign(handle, { id, duplicate, state });
+    });
   });
 }

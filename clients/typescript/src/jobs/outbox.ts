@@ -10,11 +10,10 @@ import type { Body } from "../transport/calls.js";
 import { currentScope } from "../transport/context.js";
 import { InvalidError } from "../transport/errors.js";
 import { messagingSpan, traceFields } from "../transport/tracing.js";
-import { DELIVERY_OPTIONS, type JobOptions, newJob } from "./enqueue.js";
+import { checkPayloadSize, DELIVERY_OPTIONS, type JobOptions, newJob } from "./enqueue.js";
 import { OUTBOX_CALL } from "./work-scope.js";
 
 const QUEUE_BYTES_MAX = 255;
-const PAYLOAD_BYTES_MAX = 256 * 1024;
 /** How long a key must catch a row that the relay sends again. */
 const KEY_RETENTION_MIN_MS = 7 * 86_400_000;
 /** The fields of the column `options`. The relay refuses a row with any other field. */
@@ -162,9 +161,7 @@ function checkRange(name: string, value: number | undefined, min: number, max: n
 function payloadText(job: Body): string {
   const isText = typeof job.payload === "string";
   const bytes = isText ? Buffer.from(job.payload as string) : Buffer.from(job.payload_bytes as string, "base64");
-  if (bytes.length > PAYLOAD_BYTES_MAX) {
-    throw new InvalidError(`payload: ${bytes.length} bytes exceed 256 KiB. Store the data elsewhere, and pass its id`);
-  }
+  checkPayloadSize(job);
 
   // Half of a surrogate pair does not survive the encoding.
   const text = bytes.toString();
