@@ -878,7 +878,7 @@ def test_a_short_job_starts_no_heartbeat_task(
         assert client.enqueue(name, "short").result(wait=SOON) == "done"
     client._core.background.spawn(catch_up())
     assert has_caught_up.wait(SOON)
-    assert client._core not in [call.args[0] for call in keep.call_args_list]
+    assert client._core not in [call.args[1].func.__self__ for call in keep.call_args_list]
 
 
 def test_exit_on_sigterm_explains_that_it_needs_the_main_thread() -> None:

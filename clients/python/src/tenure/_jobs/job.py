@@ -7,6 +7,7 @@ must stop: the lease is lost, the job is cancelled or has timed out, or its work
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import (
@@ -315,9 +316,8 @@ class Job:
 
     def _send_heartbeats(self) -> Flow[None]:
         """Renews the lease until it ends, and then stops the handler."""
-        yield from keep_renewed(
-            self._core, self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat
-        )
+        heartbeat = functools.partial(self._core.renew, _HEARTBEAT, receipt(self))
+        yield from keep_renewed(self._lease, heartbeat, self._on_heartbeat)
         self._stop()
 
     def _send_progress(self, text: str) -> Flow[None]:

@@ -35,6 +35,8 @@ from .._transport.threads import mutex
 MARGIN_MIN = 0.2
 # How often a renewal task looks whether its lease has ended.
 CHECK_EVERY = 5.0
+# The ticks count from here, so that the processes of a machine do not all renew at once.
+_FIRST_TICK = now()
 
 # Gets the error if renewals keep failing, and `None` when one succeeds.
 RenewalHook = Callable[[TenureError | None], None]
@@ -155,7 +157,12 @@ class Lease:
 
     def pause(self) -> float:
         """Seconds until the next renewal: a third of the ttl, so that two more tries fit."""
-        return max(0.0, self._sent + self._ttl / 3 * random.uniform(0.9, 1) - now())
+        return max(0.0, self._sent + self._ttl / 3 - self._lead_time() - now())
+
+    def _lead_time(self) -> float:
+        """How much earlier the next renewal is due, up to a tenth of the interval. It is moved to a
+        tick that all sessions with this ttl share, so that one call can renew them."""
+        return (self._sent + self._ttl / 3 - _FIRST_TICK) % (self._ttl / 30)
 
 
 class WorkLease(Lease):
@@ -167,6 +174,10 @@ class WorkLease(Lease):
     def has_ended(self) -> bool:
         """The clock never ends this lease for good, so it need not be read."""
         return self._end_reason is not None or self.is_inherited()
+
+    def _lead_time(self) -> float:
+        """Each of these renewals is a call of its own, so they are spread out."""
+        return random.uniform(0, self._ttl / 30)
 
 
 class PendingLease(Lease):
@@ -199,16 +210,14 @@ class PendingLease(Lease):
 
 
 def keep_renewed(
-    core: Core,
     lease: Lease,
-    path: str,
-    body: Json,
+    renew: Callable[[float, Route], Flow[Json]],
     ttl: Callable[[Json], int],
     then: Callable[[], Flow[None]] | None = None,
 ) -> Flow[None]:
-    """Renews a lease until it ends. The tries are so short that three of them fit into the
-    ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
-    renewal."""
+    """Renews a lease until it ends. `renew` makes one try, with a timeout so short that three of
+    them fit into the ttl. `ttl` reads the new ttl from its result, in milliseconds. `then` runs
+    after each renewal."""
     while lease.needs_renewal():
         # Wake up regularly, because the lease may be ended long before its next renewal.
         pause = min(lease.pause(), CHECK_EVERY)
@@ -223,7 +232,7 @@ def keep_renewed(
         sent = now()
         timeout = max(lease.ttl / 6, 0.1)
         try:
-            response = yield from core.renew(path, body, timeout, lease.route)
+            response = yield from renew(timeout, lease.route)
         except (SessionExpiredError, NotFoundError, FencedError) as error:
             if isinstance(lease, PendingLease):
                 # The session may not exist yet. The call that creates it decides.

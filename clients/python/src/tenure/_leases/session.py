@@ -41,6 +41,7 @@ from .._transport.flows import Flow, HasCore, Pause, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
 from .._transport.threads import original
 from .lease import Lease, PendingLease, RenewalHook, is_late, keep_renewed, until_ended
+from .renewals import RENEW, renew_together
 
 log = logging.getLogger("tenure")
 
@@ -52,7 +53,6 @@ TAKEN = "it was taken away from this process"
 
 # The longest name of a session, in bytes.
 _NAME_MAX = 255
-_RENEW = "/v1/sessions:renew"
 
 
 @dataclass(eq=False)
@@ -194,10 +194,8 @@ def start_with_lock(
     request = (core.wait_ids if wait else core.change_ids).request()
     try:
         if wait:
-            renewal = {"sessions": [{"id": id}]}
-            renewals = keep_renewed(
-                core, pending, _RENEW, renewal, functools.partial(_renewed, pending)
-            )
+            renew = functools.partial(renew_together, core, {"id": id})
+            renewals = keep_renewed(pending, renew, functools.partial(_renewed, pending))
             core.background.renew(pending, renewals)
         grant = yield from core.wait("/v1/locks:acquire", body, request, wait, route=pending.route)
     except SessionExpiredError as error:
@@ -223,7 +221,7 @@ def _renew_late_grant(core: Core, id: int, token: int) -> Flow[float]:
     Returns the time from which its lease counts."""
     session = {"id": id, "token": token}
     try:
-        _, sent = yield from core.renew_now(_RENEW, {"sessions": [session]})
+        _, sent = yield from core.renew_now(RENEW, {"sessions": [session]})
     except BaseException as error:
         core.deliver_later("/v1/sessions:end", session)
         if isinstance(error, TenureError):
@@ -276,9 +274,9 @@ def _keep[S: SessionBase](session: S) -> S:
     lease = session._lease
     # The renewal task must not refer to the session, which ends when it is garbage collected.
     check = functools.partial(_check_holdings, core, session.id, lease, session._holdings)
-    body = {"sessions": [reference(session)]}
+    renew = functools.partial(renew_together, core, reference(session))
     renewed = functools.partial(_renewed, lease)
-    renewals = keep_renewed(core, lease, _RENEW, body, renewed, check)
+    renewals = keep_renewed(lease, renew, renewed, check)
     core.background.renew(lease, until_ended(lease, renewals))
 
     if session.lost:
@@ -287,9 +285,8 @@ def _keep[S: SessionBase](session: S) -> S:
     return session
 
 
-def _renewed(lease: Lease, response: Json) -> int:
+def _renewed(lease: Lease, renewal: Json) -> int:
     """Notes which locks the session should yield. Returns its new ttl in milliseconds."""
-    [renewal] = response["renewals"]
     lease.should_yield = renewal["should_yield"]
     return int(renewal["ttl_ms"])
 
@@ -304,7 +301,8 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: set[Holding]) -
 
     try:
         body = {"id": id, "owned": True}
-        response = yield from core.read("/v1/sessions:get", body, timeout, one_try=timeout)
+        # Only tries with the same timeout share a batch, so the call's end must not shorten it.
+        response = yield from core.read("/v1/sessions:get", body, timeout * 1.1, one_try=timeout)
     except TenureError:
         return
     session = response["session"]

@@ -15,6 +15,7 @@ from __future__ import annotations
 import annotationlib
 import asyncio
 import contextlib
+import functools
 import inspect
 import json
 import logging
@@ -144,8 +145,8 @@ class Attempt:
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         lease_label = f"attempt {self.number} of {label}"
         self._lease = WorkLease(lease_label, ttl, sent, current_context().owner)
-        heartbeats = keep_renewed(core, self._lease, _HEARTBEAT, self._name, _ttl)
-        core.background.renew(self._lease, heartbeats)
+        heartbeat = functools.partial(core.renew, _HEARTBEAT, self._name)
+        core.background.renew(self._lease, keep_renewed(self._lease, heartbeat, _ttl))
 
     def check(self) -> None:
         """Raises `LostError` if another process may have taken over. Call it before each effect

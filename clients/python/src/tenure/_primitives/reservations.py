@@ -8,6 +8,7 @@ takes no units if that was confirmed.
 from __future__ import annotations
 
 import contextlib
+import functools
 
 from .._leases.lease import WorkLease, is_late, keep_renewed
 from .._leases.session import TTL, process
@@ -298,8 +299,8 @@ def reserve[H: ReservationBase](
     if renew and not hold.confirmed:
         # The renewals must not refer to the hold: they end when it is garbage collected.
         lease = hold._lease
-        extend = {**_name(hold), "hold_ms": body["hold_ms"]}
-        core.background.renew(lease, keep_renewed(core, lease, _EXTEND, extend, _ttl))
+        extend = functools.partial(core.renew, _EXTEND, {**_name(hold), "hold_ms": body["hold_ms"]})
+        core.background.renew(lease, keep_renewed(lease, extend, _ttl))
     return hold
 
 

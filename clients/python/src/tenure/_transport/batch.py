@@ -34,7 +34,7 @@ _QUICK = {
     for call in (
         *("kv:put", "kv:get", "kv:delete", "txn:run", "counters:add", "sequences:next"),
         *("locks:acquire", "locks:release", "locks:get", "queues:enqueue", "jobs:get"),
-        *("sessions:create", "sessions:end"),
+        *("sessions:create", "sessions:end", "sessions:get"),
         *("idempotency:begin", "idempotency:complete", "idempotency:fail"),
     )
 }

@@ -28,7 +28,7 @@ import traceback
 import weakref
 from asyncio import AbstractEventLoop
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import (
     Any,
     Protocol,
@@ -353,10 +353,10 @@ class Core:
         retries = Retries(self, timeout, one_try, changes=False, tries_max=tries_max, poll=poll)
         return self._call(path, body, retries)
 
-    def renew(self, path: str, body: Json, timeout: float, route: Route) -> Flow[Json]:
-        """Makes one of the regular renewals of a lease. `route` learns which members it leaves."""
+    def renew(self, path: str, body: Json, timeout: float, *routes: Route) -> Flow[Json]:
+        """Makes one of the regular renewals of leases. `routes` learn which members it leaves."""
         retries = Retries(self, timeout, timeout, changes=False)
-        return self._call(path, body, retries, leads=route)
+        return self._call(path, body, retries, leads=routes)
 
     def renew_now(self, path: str, body: Json) -> Flow[tuple[Json, float]]:
         """Renews a lease once. Returns the response, and the time from which the lease counts."""
@@ -438,7 +438,7 @@ class Core:
         retries: Retries,
         lease: Renewable | None = None,
         *,
-        leads: Route | None = None,
+        leads: Sequence[Route] = (),
         follows: Route | None = None,
     ) -> Flow[Json]:
         """Tries one member after another, until one gives a result or a final refusal, or `retries`
@@ -457,8 +457,8 @@ class Core:
 
             member = self.member
             has_left = None if follows is None else follows.departure_check(member)
-            if leads is not None:
-                leads.use(member)
+            for route in leads:
+                route.use(member)
 
             if reply is None and member in self._foreign:
                 probe_timeout = min(remaining / 2, retries.try_timeout())
@@ -495,8 +495,8 @@ class Core:
             retries.record(reply)
             host_of(self.members[member]).refresh(RETRY_AFTER)
             self.avoid(member)
-            if leads is not None:
-                leads.leave(member)
+            for route in leads:
+                route.leave(member)
             if cluster := self._foreign.get(member):
                 split_reason = self._split_reason(member, cluster)
             if retries.count == retries.tries_max or (split_reason and len(self.members) == 1):
