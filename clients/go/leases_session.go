@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -27,12 +26,14 @@ type Session struct {
 	keeper    *time.Timer // starts the renewal loop, keepAlive
 	handler   leaseHolder // noJob, unless the session belongs to a single lock
 	waits     route
+	wake      chan struct{} // tells keepAlive that a renewal has ended
 
 	mu    sync.Mutex
 	lease lease
 	due   time.Duration // time of the next renewal, as a bootTime value
 	locks []*Lock       // those that the program has not released, even if they are lost
 
+	isRenewing   bool // it is in a renewalGroup
 	openAcquires int
 	hasAcquired  bool // the server may know a lock or a wait of this session
 	hasKeys      bool
@@ -104,7 +105,8 @@ func (c *Client) renewPending(
 	pending := &workLease{handler: handlerOf(ctx), ttl: ttl, sent: bootTime()}
 	renew := func(timeout time.Duration) (time.Duration, error) {
 		body := Fields{"sessions": []Fields{{"id": id}}}
-		err := c.onceLeading(ctx, wait, timeout, c.renewals, "sessions:renew", body, nil)
+		o := tryOptions{timeout: timeout, pool: c.renewals, routes: []*route{wait}}
+		err := c.onceWith(ctx, o, "sessions:renew", body, nil)
 
 		isOverdue := err != nil && finalRefusal(err) == nil && pending.check() != nil
 		if report != nil && !isStopped.Load() && (err == nil || isOverdue) {
@@ -132,6 +134,7 @@ func (c *Client) keepSession(
 		client: c, id: created.ID, token: created.Token, handler: handler,
 		lease: lease{ttl: millis(created.TTL), sent: sent},
 		due:   sent + millis(created.TTL)/3,
+		wake:  make(chan struct{}, 1),
 	}
 	s.ctx, s.lose = context.WithCancelCause(context.WithoutCancel(ctx))
 
@@ -280,79 +283,6 @@ func (s *Session) end(cause error) {
 	s.endIfUnused()
 }
 
-// keepAlive renews the session until it is lost.
-func (s *Session) keepAlive() {
-	for s.check() == nil {
-		s.mu.Lock()
-		now := bootTime()
-		wait := min(s.due-now, s.lease.left(now))
-		s.mu.Unlock()
-		if wait <= 0 {
-			s.renew()
-			continue
-		}
-
-		// Timers stop while the machine sleeps, so wait for at most a second at a time.
-		select {
-		case <-s.ctx.Done():
-		case <-time.After(min(wait, time.Second)):
-		}
-	}
-}
-
-// renew tries each member once. The next renewal is due after a third of the TTL. A try takes at
-// most a sixth, so there is time for three before the deadline.
-func (s *Session) renew() {
-	for range s.client.endpoints {
-		s.mu.Lock()
-		sent := bootTime()
-		ttl := s.lease.ttl
-		remaining := s.lease.left(sent)
-		s.mu.Unlock()
-		if remaining <= 0 {
-			return
-		}
-
-		// A refusal may come for the whole call, or for this session in it.
-		var reply struct {
-			Renewals []struct {
-				TTL   int64 `json:"ttl_ms,string"`
-				Error *RefusedError
-			}
-		}
-		body := Fields{"sessions": []Fields{s.reference()}}
-		err := s.callOnce(min(ttl/6, remaining), "sessions:renew", body, &reply)
-		if err == nil && len(reply.Renewals) == 1 && reply.Renewals[0].Error != nil {
-			err = reply.Renewals[0].Error
-		}
-		if errors.Is(err, ErrSessionExpired) {
-			s.end(fmt.Errorf("tenure: %w: the server has ended the session", ErrLost))
-			return
-		}
-		if err != nil || len(reply.Renewals) != 1 {
-			continue
-		}
-
-		s.mu.Lock()
-		third := ttl / 3
-		s.lease.renewed(sent, millis(reply.Renewals[0].TTL), bootTime())
-		s.due = sent + third - rand.N(third/10) // jitter spreads out the renewals of many clients
-		s.mu.Unlock()
-		s.checkLocks()
-		return
-	}
-
-	// No member has renewed the session, so try again soon.
-	s.mu.Lock()
-	s.due = bootTime() + min(max(s.lease.ttl/30, pauseMin), pauseMax)
-	s.mu.Unlock()
-}
-
-// callOnce makes one try of a call of the renewal loop.
-func (s *Session) callOnce(timeout time.Duration, call string, body Fields, reply any) error {
-	return s.client.onceLeading(s.ctx, &s.waits, timeout, s.client.renewals, call, body, reply)
-}
-
 // ownedObject is something that a session owns, such as a lock.
 type ownedObject struct {
 	Kind, Name string
@@ -366,7 +296,7 @@ func (s *Session) checkLocks() {
 	locks := slices.Clone(s.locks)
 	ttl := s.lease.ttl
 	s.mu.Unlock()
-	if len(locks) == 0 {
+	if len(locks) == 0 || s.ctx.Err() != nil {
 		return
 	}
 
@@ -377,7 +307,12 @@ func (s *Session) checkLocks() {
 		}
 	}
 	body := Fields{"id": s.id, "owned": true}
-	err := s.callOnce(ttl/6, "sessions:get", body, &reply)
+	o := tryOptions{timeout: ttl / 6, pool: s.client.renewals, mayBatch: true, routes: []*route{&s.waits}}
+	err := s.client.onceWith(s.ctx, o, "sessions:get", body, &reply)
+	if errors.As(err, new(unexpectedResponseError)) { // a proxy may refuse only batches
+		o.mayBatch = false
+		err = s.client.onceWith(s.ctx, o, "sessions:get", body, &reply)
+	}
 	if err != nil || len(reply.Session.Owned) < reply.Session.OwnedCount {
 		return // no response, or the list of owned objects is incomplete
 	}

@@ -135,8 +135,9 @@ func New(options Options) (*Client, error) {
 	}
 	c.batchers = map[batchLane]*batcher{}
 	for _, endpoint := range c.endpoints {
-		c.batchers[batchLane{endpoint, false}] = newBatcher(resolver, endpoint, c.login, config)
-		c.batchers[batchLane{endpoint, true}] = newBatcher(resolver, endpoint, c.login, config)
+		for kind := range laneKinds {
+			c.batchers[batchLane{endpoint, kind}] = newBatcher(resolver, endpoint, c.login, config)
+		}
 	}
 	if c.timeout == 0 {
 		c.timeout = 5 * time.Second

@@ -66,8 +66,27 @@ func usesRecords(call string) bool {
 
 // batchLane identifies the calls that may share a batch.
 type batchLane struct {
-	endpoint    string
-	usesRecords bool
+	endpoint string
+	kind     laneKind
+}
+
+type laneKind int
+
+const (
+	callsLane laneKind = iota
+	recordsLane
+	lockChecksLane // the reads that follow renewals, which the program's calls must not wait for
+	laneKinds
+)
+
+func laneKindOf(call string) laneKind {
+	switch {
+	case usesRecords(call):
+		return recordsLane
+	case call == "sessions:get":
+		return lockChecksLane
+	}
+	return callsLane
 }
 
 // batcher sends the quick calls of one lane.

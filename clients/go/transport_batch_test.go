@@ -55,7 +55,7 @@ func connectWatched(t *testing.T, onBatch func(server http.Handler, w http.Respo
 	t.Cleanup(proxy.Close)
 
 	c.Client = connect(t, proxy.URL)
-	c.batcher = c.batchers[batchLane{proxy.URL, false}]
+	c.batcher = c.batchers[batchLane{proxy.URL, callsLane}]
 	return c
 }
 
@@ -118,7 +118,7 @@ func TestCallsShareARequestAndEachGetsItsOwnResponse(t *testing.T) {
 func TestCallsThatMayWaitForTheStoreHaveTheirOwnQueue(t *testing.T) {
 	t.Parallel()
 	ctx, c := t.Context(), connectWatched(t, nil)
-	c.batcher = c.batchers[batchLane{c.endpoints[0], true}]
+	c.batcher = c.batchers[batchLane{c.endpoints[0], recordsLane}]
 	resume := c.pause()
 	begin := c.start(t, func() error { return c.Change(ctx, "idempotency:begin", Fields{"key": unique()}, nil) })
 	check(t, c.Read(ctx, "locks:get", Fields{"name": unique()}, nil))

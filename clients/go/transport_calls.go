@@ -218,14 +218,19 @@ func (c *Client) poolFor(r request) *http.Transport {
 func (c *Client) once(
 	ctx context.Context, timeout time.Duration, pool *http.Transport, call string, body Fields, reply any,
 ) error {
-	return c.onceLeading(ctx, nil, timeout, pool, call, body, reply)
+	return c.onceWith(ctx, tryOptions{timeout: timeout, pool: pool}, call, body, reply)
 }
 
-// onceLeading is like once, and leads the waits of a route to a member that responds.
-func (c *Client) onceLeading(
-	ctx context.Context, waits *route, timeout time.Duration, pool *http.Transport,
-	call string, body Fields, reply any,
-) error {
+// tryOptions says how to make a single try.
+type tryOptions struct {
+	timeout  time.Duration
+	pool     *http.Transport
+	mayBatch bool
+	routes   []*route // their waits are led to a member that responds
+}
+
+// onceWith is once with all options.
+func (c *Client) onceWith(ctx context.Context, o tryOptions, call string, body Fields, reply any) error {
 	c, body, err := c.redirect(call, body)
 	if err != nil {
 		return err
@@ -236,9 +241,11 @@ func (c *Client) onceLeading(
 	}
 
 	at := c.current.Load()
-	_, err = c.try(ctx, timeout, pool, false, c.endpoints[at], call, text, reply)
+	_, err = c.try(ctx, o.timeout, o.pool, o.mayBatch, c.endpoints[at], call, text, reply)
 	if err == nil || finalRefusal(err) != nil {
-		waits.confirm(int(at))
+		for _, waits := range o.routes {
+			waits.confirm(int(at))
+		}
 		return err
 	}
 	if errors.Is(err, context.Canceled) && (call == "watch:poll" || call == "services:get") {
@@ -246,7 +253,9 @@ func (c *Client) onceLeading(
 	}
 
 	c.current.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
-	waits.leave(int(at), int(c.current.Load()))
+	for _, waits := range o.routes {
+		waits.leave(int(at), int(c.current.Load()))
+	}
 	return err
 }
 
@@ -352,7 +361,7 @@ func (c *Client) try(
 	sentLogin := c.login.header()
 	var got rawResponse
 	err = errNoBatches
-	if b := c.batchers[batchLane{endpoint, usesRecords(call)}]; mayBatch && !b.isDisabled.Load() {
+	if b := c.batchers[batchLane{endpoint, laneKindOf(call)}]; mayBatch && !b.isDisabled.Load() {
 		got, sent, err = b.exchange(ctx, call, body)
 	}
 	if err == errNoBatches {
@@ -392,8 +401,9 @@ func (c *Client) dropIdle(endpoint string, isLongWait bool) {
 	c.calls.CloseIdleConnections()
 	c.renewals.CloseIdleConnections()
 	c.records.CloseIdleConnections()
-	c.batchers[batchLane{endpoint, false}].closeIdle()
-	c.batchers[batchLane{endpoint, true}].closeIdle()
+	for kind := range laneKinds {
+		c.batchers[batchLane{endpoint, kind}].closeIdle()
+	}
 }
 
 // rawResponse is the undecoded response of a server or a proxy to one call.

@@ -45,6 +45,9 @@ type Client struct {
 	life    context.Context // ends with Close
 	endLife context.CancelFunc
 
+	keptSessions sync.Map   // has a key for each *Session whose renewal loop runs
+	grouping     sync.Mutex // held while sessions are gathered for a renewal
+
 	backlog            backlog
 	cleanups           cleanups
 	changeIDs, waitIDs idAllocator
