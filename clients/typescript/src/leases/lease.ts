@@ -76,6 +76,8 @@ export class Lease {
   readonly #label: string;
   #ttlMs: number;
   #sent: number;
+  /** When `keep` sends the next renewal. */
+  #due = Infinity;
   #lostReason: string | undefined;
   /**
    * The controller behind `signal`. It is created on first use, because a signal and its error are
@@ -110,6 +112,11 @@ export class Lease {
   /** The time from which the lease counts. */
   get sent(): number {
     return this.#sent;
+  }
+
+  /** The TTL that the server has granted. */
+  get ttlMs(): number {
+    return this.#ttlMs;
   }
 
   /** The order that the renewal thread has for this lease, if any. */
@@ -264,8 +271,8 @@ export class Lease {
    * returns whether it succeeded.
    */
   async keep(renew: (tryMs: number) => Promise<boolean>): Promise<void> {
-    let due = this.#nextRenewal();
-    await this.#sleep(due - notAfterNow());
+    this.#due = this.#nextRenewal();
+    await this.#sleep(this.#due - notAfterNow());
 
     for (;;) {
       // Detect a deadline that has passed.
@@ -274,20 +281,30 @@ export class Lease {
       this.#backup?.noteTurn();
 
       const now = bootTime();
-      if (now < due) {
-        await this.#sleep(due - now);
+      if (now < this.#due) {
+        await this.#sleep(this.#due - now);
         continue;
       }
 
       const isRenewed = await renew(this.#ttlMs / 6);
-      due = isRenewed ? this.#nextRenewal() : this.#nextRetry(now);
+      this.#due = isRenewed ? this.#nextRenewal() : this.#nextRetry(now);
     }
   }
 
+  /** Makes `keep` renew in a microtask, if at most a quarter of its pause is left. */
+  renewIfNearlyDue(now: number): void {
+    if (this.#due - now > this.#intervalMs / 4) return;
+    this.#due = now;
+    this.#wake?.();
+  }
+
+  get #intervalMs(): number {
+    return Math.min(this.#ttlMs / 3, RENEW_EVERY_MS);
+  }
+
   #nextRenewal(): number {
-    const intervalMs = Math.min(this.#ttlMs / 3, RENEW_EVERY_MS);
     const jitter = Math.random() / 10;
-    return this.#sent + intervalMs * (1 - jitter);
+    return this.#sent + this.#intervalMs * (1 - jitter);
   }
 
   /** When to retry a renewal that began at `start`. Retries slow down after the deadline. */

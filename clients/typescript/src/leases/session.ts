@@ -23,10 +23,12 @@ import { basename } from "node:path";
 import { type KnownOptions, refuseOptions } from "../transport/arguments.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
+import { NoResponseError } from "../transport/connections.js";
 import { brand, shared } from "../transport/copies.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { LostError, RefusedError, SessionExpiredError, UnavailableError, UnknownError } from "../transport/errors.js";
 import { Lease, PendingLease, renewIfLate } from "./lease.js";
+import { RENEW, type Renewal, RenewalGroups, type Renewed } from "./renewal-groups.js";
 
 /** The options of `session`, and of the session that a lock creates. */
 export interface SessionOptions {
@@ -43,14 +45,6 @@ export interface SessionOptions {
 
 /** @internal */
 export const SESSION_OPTIONS: KnownOptions<SessionOptions> = { ttl: "other", name: "other", metadata: "object" };
-
-interface Renewal {
-  ttl_ms: string;
-  error?: { code: string };
-  should_yield: string[];
-}
-
-type Renewed = { renewals: Renewal[] };
 
 /** @internal An object that a session owns, such as a lock. */
 export interface Owned {
@@ -82,7 +76,6 @@ const OWNED_MAX = 1000;
 const TTL_MS = 15_000;
 /** Servers grant at least this TTL. */
 const TTL_MIN_MS = 1000;
-const RENEW = "/v1/sessions:renew";
 const END = "/v1/sessions:end";
 /** Fields of a request that name a session without binding anything to it, or hold user data. */
 const NOT_BINDING = ["requires", "require_locks", "compares", "headers", "metadata"];
@@ -128,7 +121,8 @@ export class Session implements AsyncDisposable {
       if (this.holders.size === 0) explicitSessions.delete(id);
       for (const holder of [...this.holders]) holder.noteLoss(reason);
     };
-    void lease.keep((tryMs) => this.#renew(tryMs));
+    const onRenewal = (renewal: Renewal, tryMs: number) => this.#noteRenewal(renewal, tryMs);
+    void RenewalGroups.of(calls).keep({ reference: { id, token }, lease, onRenewal });
   }
 
   /** @internal */
@@ -274,21 +268,11 @@ export class Session implements AsyncDisposable {
     return this.#yields.includes(lock);
   }
 
-  #renew(tryMs: number): Promise<boolean> {
-    const body = { sessions: [{ id: this.id, token: this.#token }] };
-    return this.#calls.renew<Renewed>(RENEW, body, tryMs, this.signal, (response, error, sent) => {
-      const renewal = response?.renewals[0];
-      const hasEnded = error instanceof SessionExpiredError || renewal?.error?.code === "SESSION_EXPIRED";
-      if (hasEnded) this.#lease.end("the server says that it has ended");
-      if (renewal === undefined || renewal.error) return false;
+  #noteRenewal(renewal: Renewal, tryMs: number): void {
+    this.#yields = renewal.should_yield;
 
-      this.#lease.renewed(Number(renewal.ttl_ms), sent);
-      this.#yields = renewal.should_yield;
-
-      // If this check fails, the next renewal repeats it.
-      void this.#checkHolders(tryMs).catch(() => {});
-      return true;
-    });
+    // If this check fails, the next renewal repeats it.
+    void this.#checkHolders(tryMs).catch(() => {});
   }
 
   /** Detects locks that an operator took away although the session lives. */
@@ -300,7 +284,13 @@ export class Session implements AsyncDisposable {
 
     type Response = { session: { owned: Owned[] } };
     const body = { id: this.id, owned: true };
-    const response = await this.#calls.once<Response>("renewals", "/v1/sessions:get", body, tryMs, this.signal);
+    const get = (mayBatch: boolean) =>
+      this.#calls.once<Response>("renewals", "/v1/sessions:get", body, tryMs, this.signal, { mayBatch });
+    const response = await get(true).catch((error: unknown) => {
+      // A proxy may refuse only batches.
+      if (error instanceof NoResponseError && !error.isTimeout) return get(false);
+      throw error;
+    });
     const { owned } = response.session;
 
     // A truncated list does not prove that a lock is gone.

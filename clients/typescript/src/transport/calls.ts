@@ -487,11 +487,19 @@ export class Calls {
   }
 
   /** Makes one try at one server. If that server does not respond, later calls use the next one. */
-  async once<T>(lane: Lane, path: string, body: Body, timeoutMs: number, signal?: AbortSignal): Promise<T> {
+  async once<T>(
+    lane: Lane,
+    path: string,
+    body: Body,
+    timeoutMs: number,
+    signal?: AbortSignal,
+    { mayBatch = false } = {},
+  ): Promise<T> {
     const at = this.#current;
     try {
       const request = this.#request(lane, path, body, timeoutMs, signal);
       request.isBackground = lane === "renewals" || lane === "followers";
+      request.mayBatch = mayBatch;
       const result = await this.#send<T>(at, path, request);
       if ("problem" in result) throw refused(result.problem);
       return result.value;
