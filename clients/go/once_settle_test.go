@@ -106,7 +106,7 @@ func restored(t *testing.T) string {
 	check(t, err)
 	defer stop()
 	check(t, exec.Command(binary, "backup", "save", file, "--endpoints", empty).Run())
-	check(t, exec.Command(binary, "restore", file, "--data-dir", data, "--name", "n0", "--replace").Run())
+	check(t, exec.Command(binary, "restore", file, "--data-dir", data, "--name", "n0", "--replace", "--no-hold").Run())
 	at := member.Reserve()
 	server := exec.CommandContext(t.Context(), binary, "serve", "--data-dir", data, "--name", "n0", "--listen", at)
 	check(t, server.Start())

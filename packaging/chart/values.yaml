@@ -27,10 +27,13 @@ image:
   tag: ""
   pullPolicy: IfNotPresent
 
-# Use TLS for clients. Without it, every pod that can reach the service may read and change all
-# data. With it, each client needs a certificate. Create it on your own machine:
+# Use TLS for clients. Each client then needs a certificate. Create it on your own machine:
 #   tenure certs client NAME --cluster-secret-file secret
 tls: false
+
+# Install without `tls`, although every pod that can reach the service may then read and change all
+# data. The chart needs one of the two.
+insecure: false
 
 # Other flags of `tenure serve`, by their long names. The services and the network policy include the
 # ports of `zookeeper`, `consul` and `dns`. DNS needs no login, even with `tls`.

@@ -169,6 +169,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }} was restored, and refuses writes until more members have started."
           runbook_url: docs/operating/restore.md#begin-with-one-member
+      - alert: TenureRestoreHoldsWork
+        expr: max without (instance, pod) (tenure_health_problems{kind="RESTORED"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} was restored, and new work waits until an operator resumes it."
+          runbook_url: docs/operating/restore.md#compare-and-resume
       - alert: TenureRolledBack
         expr: max without (instance, pod) (tenure_health_problems{kind="ROLLED_BACK"}) > 0
         for: 1m

@@ -499,6 +499,8 @@ class Proof:
     def restore(self):
         self.readme.run("kubectl delete pvc data-tenure-0")
         output = self.readme.run("restore=--replace")
+        until(lambda: "RESTORED" in self.fetch("/v1/status"), "the hold")
+        self.readme.run("backup resume")
 
         self.assert_recovered(self.backed_up_keys)
         await_backup(self.fetch)
@@ -526,11 +528,12 @@ class Proof:
         assert not get("pvc")["items"]
 
     def install_command(self, values):
-        """Covers other values than the README's: the backup is encrypted, and TLS is off by default."""
-        return ["helm", "install", "tenure", self.chart, f"--set=backup.secret=key,{values}"]
+        """Covers other values than the README's: the backup is encrypted, and TLS is off unless they set it."""
+        return ["helm", "install", "tenure", self.chart, f"--set=backup.secret=key,insecure=true,{values}"]
 
     def correct_wrong_image(self):
         run("kubectl", "create", "secret", "generic", "key", f"--from-literal=key={secrets.token_hex(32)}")
+        assert "--set insecure=true" in refusal("helm", "install", "tenure", self.chart)
         run(*self.install_command("image.repository=wrong"))
         until(lambda: len(pods("member")) == len(MEMBERS), "the pods with the wrong image")
 

@@ -201,10 +201,11 @@ func (b *backupProof) restore() error {
 		printRow("tenure restore of "+m.Name, "%v", round(time.Since(began)))
 	}
 	began = time.Now()
-	if err = b.cluster.members[0].Cluster.Start(); err == nil {
-		printRow("start of the restored members", "%v", round(time.Since(began)))
+	if err = b.cluster.members[0].Cluster.Start(); err != nil {
+		return err
 	}
-	return err
+	printRow("start of the restored members", "%v", round(time.Since(began)))
+	return b.client.Change(context.Background(), "backups:configure-restore", tenure.Fields{"resume": true}, nil)
 }
 
 // checkLoss retries the requests of the last phase, and a sample of the filled records.

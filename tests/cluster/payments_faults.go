@@ -387,5 +387,5 @@ func (p *paymentsRun) destroyAndRestore() error {
 	if err = cmp.Or(err, run("", p.binary, "restore", p.backupPath, "--data-dir", first.Dir, "--name", first.Name, "--replace")); err != nil {
 		return err
 	}
-	return cmp.Or(first.Cluster.Start(), p.command("store", "claim"), control.await())
+	return cmp.Or(first.Cluster.Start(), p.command("store", "claim"), p.command("backup", "resume"), control.await())
 }

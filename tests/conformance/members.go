@@ -162,7 +162,7 @@ func (c *cluster) do(verb string, i int) error {
 		if err := os.RemoveAll(m.Dir); err != nil {
 			return err
 		}
-		if err := c.run("restore", m.Dir+".backup", "--data-dir", m.Dir, "--name", "n0", "--replace"); err != nil {
+		if err := c.run("restore", m.Dir+".backup", "--data-dir", m.Dir, "--name", "n0", "--replace", "--no-hold"); err != nil {
 			return err
 		}
 		return m.Cluster.Start()

@@ -487,7 +487,7 @@ def restore(cell):
     repeat_later(cell)
     cell.member.kill()
     shutil.rmtree(cell.member.data)
-    cell.run(f"tenure restore backup --data-dir {cell.member.data} --name {cell.member.name} --replace")
+    cell.run(f"tenure restore backup --data-dir {cell.member.data} --name {cell.member.name} --replace --no-hold")
     cell.member.start()
     if not cell.recipe.setup:
         assert not (cell.records("completed") or cell.seats("confirmed")), "the restore has lost nothing"

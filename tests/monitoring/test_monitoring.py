@@ -57,6 +57,7 @@ CAUSES = {
     "TenureAlarm": problem("CLOCK_SKEW"),
     "TenureNotFounded": problem("NOT_FOUNDED"),
     "TenureRestoreWaits": problem("AWAITING_MEMBERS"),
+    "TenureRestoreHoldsWork": problem("RESTORED"),
     "TenureRolledBack": problem("ROLLED_BACK"),
     "TenureBackupForked": problem("BACKUP_FORKED"),
     "TenureOldClusterServes": problem("OLD_CLUSTER"),

@@ -154,14 +154,17 @@ class Member(launch.Member):
         self.kill()
         shutil.rmtree(self.data, ignore_errors=True)
 
-    def restore_command(self, *flags, source=None):
-        mode = [] if "--clone" in flags else ["--replace"]
+    def restore_command(self, *flags, source=None, holds=False):
+        mode = [] if "--clone" in flags else ["--replace"] if holds else ["--replace", "--no-hold"]
         target = "--data-dir", self.data, "--name", self.name, *self.RESTORE_FLAGS
         return ["restore", source or self.cluster.backup.data, *target, *mode, *flags]
 
-    def restore(self, *flags, source=None):
+    def restore(self, *flags, **options):
         self.destroy()
-        return tenure(*self.restore_command(*flags, source=source))
+        return tenure(*self.restore_command(*flags, **options))
+
+    def resume(self):
+        self.tenure(*hinted(self.await_alarm("RESTORED"), "backup resume"))
 
     def join(self, first, hint="tenure member add NAME --peer HOST:PORT"):
         printed = first.tenure(*hinted(hint, "member add", NAME=self.name, ADDRESS=self.peer))

@@ -2,7 +2,8 @@
 
 The other files follow the hints of their own subjects: `ROLLED_BACK` and `BACKUP_FORKED` in
 test_rollback.py, `RESULTS_MISSING` in test_damage.py, `FIRST_START` and `PEER` in test_majority.py,
-and `OLD_CLUSTER` and retired members in test_old_cluster.py. tests/store has `tenure store claim`.
+and `OLD_CLUSTER` and retired members in test_old_cluster.py. test_hold.py has `RESTORED`, and
+tests/store `tenure store claim`.
 """
 
 import json

@@ -51,7 +51,7 @@ def test_the_first_cluster_of_the_manual_returns_with_its_usual_units(tmp_path, 
     def start_units():
         for unit in units:
             unit.start(wait=False)
-        until(lambda: "healthy, 3 of 3" in shell(f"{variables}\n{status} || true"), "three voters")
+        until(lambda: "3 of 3 voters up" in shell(f"{variables}\n{status} || true"), "three voters")
 
     start, connect = blocks("start.md", "## Three members")
     make_secret, serve = start.splitlines()
@@ -77,3 +77,8 @@ def test_the_first_cluster_of_the_manual_returns_with_its_usual_units(tmp_path, 
     start_units()
     shell(pay)
     assert (tmp_path / "payments").read_text() == "paid\n"
+
+    repair, resume = blocks("restore.md", "## Compare, and resume")
+    shell(f"{variables}\ntenure pool create concert 10\n{repair}\n{resume}")
+    shell(pay.replace("order-1", "order-2"))
+    assert (tmp_path / "payments").read_text() == "paid\npaid\n"

@@ -51,6 +51,12 @@ class Certificates:
         contents = f"-in request -extfile extensions -startdate {day(-3)} -enddate {day(last_day)}"
         self.openssl(f"ca -config configuration -batch -notext {signer} {contents} -out {name}.crt")
 
+    def create_version_1(self, name):
+        """OpenSSL 3.2 adds extensions to every certificate, unless it is asked not to."""
+        usage = subprocess.run(["openssl", "req", "-help"], capture_output=True, text=True).stderr
+        kind = "-x509v1" if "-x509v1" in usage else "-x509"
+        self.openssl(f"req {kind} -config /dev/null -nodes -subj /CN=localhost -keyout {name}.key -out {name}.crt")
+
     def create_list(self, name, issuer, revoked=None, first_day=-2, last_day=2):
         (self / "index").write_text("")
         authority = f"ca -config configuration -cert {issuer}.crt -keyfile {issuer}.key"

@@ -20,7 +20,8 @@ def backup(production, tmp_path):
 
 def restore(backup, store, mode="--replace"):
     member = Member(*store_flags(store.url))
-    tenure("restore", backup, "--data-dir", member.data, "--name", member.name, mode)
+    flags = [mode, "--no-hold"] if mode == "--replace" else [mode]
+    tenure("restore", backup, "--data-dir", member.data, "--name", member.name, *flags)
     return member
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from certificates import AUTHORITY, LEAF, LOCALHOST, Certificates
 from database import AUTHENTICATION, EXTERNAL_URL, PASSWORD, Postgres
-from launch import WAIT, environment
+from launch import TENURE, WAIT, environment
 from members import Member
 
 BOTH, NEITHER, ONLY_PSQL = {"psql", "member"}, set(), {"psql"}
@@ -111,6 +111,9 @@ def files(tmp_path_factory):
     files.create("self-signed", AUTHORITY, LOCALHOST, key="rsa:2048")
     files.create("self-signed-leaf", LEAF, LOCALHOST)
     files.create("signed-by-leaf", LEAF, LOCALHOST, issuer="self-signed-leaf")
+
+    files.create("p-521", LEAF, LOCALHOST, key="ec -pkeyopt ec_paramgen_curve:P-521")
+    files.create_version_1("version-1")
 
     files.create("intermediate", AUTHORITY, issuer="ours")
     files.create("without-chain", LEAF, LOCALHOST, issuer="intermediate")
@@ -301,3 +304,53 @@ def test_a_new_authority_needs_no_restart(server, member, files):
 
     server.present("server")
     member.until(lambda: "certificate" in member.call("record-store")["problem"], "the end of the old authority")
+
+
+def relay_says(url, member):
+    """The first line of a relay. No user has an outbox, so a relay that logs in asks for one."""
+    command = [TENURE, "relay", "--database", url, "--endpoints", member.endpoint]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment()) as relay:
+        line = relay.stderr.readline()
+        relay.kill()
+    return line
+
+
+@pytest.mark.parametrize(
+    ("certificate", "parameters"),
+    [
+        ("server", "sslmode=verify-full sslrootcert=ours.crt connect_timeout=30 target_session_attrs=read-write"),
+        ("server", "channel_binding=prefer gssencmode=disable ssl_min_protocol_version=TLSv1.2 keepalives=0"),
+        ("stranger", "sslrootcert=system"),
+        ("self-signed-leaf", "sslmode=verify-full sslrootcert=self-signed-leaf.crt"),
+    ],
+)
+def test_the_relay_takes_the_usual_parameters(server, member, certificate, parameters):
+    server.present(certificate)
+
+    assert "tenure guard sql" in relay_says(server.url_with(parameters), member)
+
+
+def test_the_relay_reads_a_password_file(server, member, home):
+    server.present("server")
+    file = home / "passwords"
+    file.write_text(f"localhost:{server.port}:postgres:cleartext:{PASSWORD}\n")
+    file.chmod(0o600)
+
+    url = f"postgres://cleartext@localhost:{server.port}/postgres?passfile={file}"
+    assert "tenure guard sql" in relay_says(url, member)
+
+
+@pytest.mark.parametrize(
+    ("certificate", "parameters", "remedy"),
+    [
+        ("version-1", "sslmode=require", "-extfile"),
+        ("p-521", "sslmode=require", "P-256"),
+        ("self-signed", "sslmode=verify-full sslrootcert=self-signed.crt", "basicConstraints=CA:FALSE"),
+        ("localhost", "sslmode=verify-full sslrootcert=ours.crt", "subjectAltName"),
+        ("server", "sslrootcert=system", "sslrootcert=FILE"),
+    ],
+)
+def test_the_relay_says_what_to_do_about_a_certificate(server, member, certificate, parameters, remedy):
+    server.present(certificate)
+
+    assert remedy in relay_says(server.url_with(parameters), member)

@@ -100,7 +100,7 @@ class Server:
         data = self.directory / "data"
         shutil.rmtree(data)
 
-        flags = [f"--data-dir={data}", "--name=n0", "--replace"]
+        flags = [f"--data-dir={data}", "--name=n0", "--replace", "--no-hold"]
         subprocess.run([TENURE, "restore", backup, *flags], check=True)
         self.start()
 

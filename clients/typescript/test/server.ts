@@ -101,7 +101,7 @@ export function serveRestored(address: string): Promise<Server> {
   const tenure = (...args: string[]) => execFileSync(binary as string, args, { stdio: "pipe" });
 
   tenure("backup", "save", file, "--endpoints", address);
-  tenure("restore", file, "--data-dir", directory, "--name", "n0", "--replace");
+  tenure("restore", file, "--data-dir", directory, "--name", "n0", "--replace", "--no-hold");
   rmSync(file);
 
   return serveIn(directory, ["--name", "n0"]);

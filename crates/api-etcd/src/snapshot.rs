@@ -258,7 +258,8 @@ impl SnapshotScan {
     /// Notes what the export needs from one item of the snapshot block at `offset`.
     fn add(&mut self, offset: u64, part: SnapshotItem) {
         match part {
-            SnapshotItem::State { position, revision, compacted, .. } => {
+            SnapshotItem::State { position, revision, compacted, cluster, .. } => {
+                self.metadata.cluster = Some(cluster);
                 self.metadata.index = position.index.0;
                 self.metadata.term = position.term.0;
                 self.metadata.compacted = Some(compacted.0).filter(|revision| *revision > 0);

@@ -6,7 +6,7 @@
 //!
 //! The server does not verify the snapshot, which the disk may have corrupted. The caller can
 //! verify its checksums. Record files are verified, and repaired if necessary. Their deleted and
-//! expired results are left out.
+//! expired results are left out. The member's list of revoked certificates follows them.
 //!
 //! # Following the log
 //!
@@ -20,8 +20,9 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use tenure_machine::{Kind, NameSet, NamespaceId, RuleError, RuleErrorCode};
-use tenure_replica::backup_part;
+use tenure_machine::{RuleError, RuleErrorCode};
+use tenure_replica::{backup_part, revocation_part};
+use tenure_runtime::backup::read_revocation_list;
 use tenure_runtime::call::{Incoming, Outgoing, Status, frame_message};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::snapshot::{run_blocking, take_snapshot, unreadable};
@@ -94,6 +95,7 @@ async fn follow(
     }
 
     let mut sent_at: Option<Instant> = None;
+    let mut revocations = RevocationWatch::default();
     loop {
         let first_write = context.first_write.notified();
 
@@ -102,13 +104,14 @@ async fn follow(
         let backup = backup.clone();
         let read = context
             .expensive_query(Consistency::Linearizable, move |view| read_log(view, next, &backup));
-        let reply = read.await.map_err(failed)??;
+        let mut reply = read.await.map_err(failed)??;
         let is_behind = read_at.elapsed() > LAG_MAX;
         next += reply.entries.len() as u64;
         let is_caught_up = next > reply.applied_index;
 
         let is_heartbeat_due = || sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL);
         if !reply.entries.is_empty() || is_heartbeat_due() {
+            reply.revocation_list = revocations.changed_list(&context).await.into();
             send(&outgoing, reply).await?;
             sent_at = Some(Instant::now());
         }
@@ -124,11 +127,40 @@ async fn follow(
     }
 }
 
+/// Finds the changes of this member's list of revoked certificates, for one stream.
+#[derive(Default)]
+struct RevocationWatch {
+    list: Vec<u8>,
+    read_at: Option<Instant>,
+}
+
+impl RevocationWatch {
+    /// The list, if it is new to the caller, and otherwise nothing.
+    async fn changed_list(&mut self, context: &Context) -> Vec<u8> {
+        if self.read_at.is_some_and(|at| at.elapsed() < HEARTBEAT_INTERVAL) {
+            return Vec::new();
+        }
+        self.read_at = Some(Instant::now());
+
+        let list = revocation_list(context).await;
+        if list == self.list {
+            return Vec::new();
+        }
+        self.list.clone_from(&list);
+        list
+    }
+}
+
+/// This member's list of revoked certificates. One that it cannot read must not stop the backup of
+/// the data. The member does not enforce that list either, and its log says so.
+async fn revocation_list(context: &Context) -> Vec<u8> {
+    let data_dir = context.settings.data_dir.clone();
+    run_blocking(move || read_revocation_list(&data_dir)).await.unwrap_or_default()
+}
+
 fn read_log(view: &View<'_>, index: u64, backup: &str) -> Result<v1::SnapshotFollowReply, Status> {
-    let View { machine, member, principal, .. } = view;
-    let permitted =
-        machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
-    permitted.map_err(|denial| into_status(to_error(denial)))?;
+    let View { machine, member, .. } = view;
+    check_may_back_up(view)?;
     let entries = member.applied_entries(index).ok_or_else(|| missing_entry(index))?;
     let backup = machine.backups().iter().find(|listed| listed.name == backup);
     Ok(v1::SnapshotFollowReply {
@@ -143,7 +175,14 @@ fn read_log(view: &View<'_>, index: u64, backup: &str) -> Result<v1::SnapshotFol
         backup: backup.cloned(),
         restored_from: machine.restored_from(),
         last_write_id: machine.last_write_id(),
+        unix_ms: tenure_runtime::clock::unix_ms(),
+        founded_unix_ms: machine.founded_at().0,
+        revocation_list: Default::default(),
     })
+}
+
+fn check_may_back_up(view: &View<'_>) -> Result<(), Status> {
+    view.machine.may_back_up(view.principal).map_err(|denial| into_status(to_error(denial)))
 }
 
 fn missing_entry(index: u64) -> Status {
@@ -162,10 +201,11 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
     let pin = query(&context, consistency, |view| view.member.pin_record_files());
     let pin = Arc::new(pin.await.map_err(into_status)?);
     let (mut index, mut file, mut remaining) = take_snapshot(&context, failed).await?;
-    let files = query(&context, Consistency::Stale, |view| view.member.record_file_ids())
-        .await
-        .map_err(into_status)?;
-    let files = pin.files(files);
+    // A znode may have become protected while the snapshot was written, so this check follows it.
+    let files = query(&context, Consistency::Stale, |view| {
+        check_may_back_up(view).map(|()| view.member.record_file_ids())
+    });
+    let files = pin.files(files.await.map_err(into_status)??);
 
     // Send the snapshot. Only its first chunk carries the log index.
     let mut total_bytes = remaining;
@@ -183,18 +223,30 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
         let records = context.read_records(id, None, consistency).await.map_err(failed)?;
         let pin = pin.clone();
         let part = run_blocking(move || Ok(backup_part(id, &pin.live_records(id, records))));
-        let mut part = Bytes::from(part.await.map_err(unreadable)?);
-        total_bytes += part.len() as u64;
-        while !part.is_empty() {
-            let bytes = part.split_to(part.len().min(CHUNK_BYTES));
-            send(&outgoing, v1::SnapshotSaveReply { bytes, ..Default::default() }).await?;
-        }
+        total_bytes += send_part(&outgoing, part.await.map_err(unreadable)?).await?;
     }
 
-    // The part with id 0 ends the record files. The total size marks the last message.
-    let bytes = if files.is_empty() { Bytes::new() } else { backup_part(0, &[]).into() };
+    let revoked = revocation_list(&context).await;
+    if !revoked.is_empty() {
+        total_bytes += send_part(&outgoing, revocation_part(&revoked)).await?;
+    }
+
+    // The part with id 0 ends the parts. The total size marks the last message.
+    let has_parts = !files.is_empty() || !revoked.is_empty();
+    let bytes = if has_parts { backup_part(0, &[]).into() } else { Bytes::new() };
     total_bytes += bytes.len() as u64;
     send(&outgoing, v1::SnapshotSaveReply { index: 0, total_bytes, bytes }).await
+}
+
+/// Sends a part in chunks, and returns its size.
+async fn send_part(outgoing: &Outgoing, part: Vec<u8>) -> Result<u64, Status> {
+    let size = part.len() as u64;
+    let mut part = Bytes::from(part);
+    while !part.is_empty() {
+        let bytes = part.split_to(part.len().min(CHUNK_BYTES));
+        send(outgoing, v1::SnapshotSaveReply { bytes, ..Default::default() }).await?;
+    }
+    Ok(size)
 }
 
 async fn send(outgoing: &Outgoing, message: impl prost::Message) -> Result<(), Status> {

@@ -9,6 +9,7 @@
 //! CLUSTER/CREATED-WRITER/log/LAST-FIRST-TIME-BYTES-WRITER                   entries FIRST to LAST
 //!                        bases/INDEX-TIME-REVISION-RESTORED-BYTES-WRITER    a list of parts
 //!         shared/parts/BYTES-HASH                                           a piece of a base
+//!         shared/revoked/BYTES-HASH                                         revoked certificates
 //! ```
 //!
 //! WRITER is random, so two processes never write different contents under one name. Their pieces
@@ -47,7 +48,7 @@ impl Clocks {
     }
 }
 
-fn cluster_of(chain: &str) -> &str {
+pub(crate) fn cluster_of(chain: &str) -> &str {
     chain.split('/').next().unwrap_or_default()
 }
 

@@ -9,6 +9,7 @@
 //! - `expiry` deletes old ones.
 //! - [`writer`] is `tenure backup run`: it follows a member, and uploads.
 //! - [`replay`] restores and verifies.
+//! - [`revocations`] keeps the members' lists of revoked certificates.
 //!
 //! `docs/design/0011-continuous-backups.md` has the reasons.
 
@@ -17,6 +18,7 @@ mod expiry;
 pub mod forks;
 pub mod object_storage;
 pub mod replay;
+pub mod revocations;
 mod s3;
 pub mod writer;
 

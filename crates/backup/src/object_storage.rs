@@ -420,17 +420,30 @@ impl Store {
         };
         let result = tokio::time::timeout(timeout, operation).await;
         check()?;
-        let late = |_| failed(format!("no response within {} s", timeout.as_secs()));
+        let late = |_| {
+            failed(self.with_connection_hint(format!("no response within {} s", timeout.as_secs())))
+        };
         result.map_err(late)?.map_err(failed)
     }
 
     /// Describes a failed operation. If the store is full, also says how to make room.
     fn explain(&self, error: &object_store::Error) -> String {
+        if crate::s3::is_connection_error(error) {
+            return self.with_connection_hint(describe(error));
+        }
         if !is_out_of_space(error) {
             return describe(error);
         }
         *lock(&self.full_at) = Some(Instant::now());
         NO_SPACE.to_owned()
+    }
+
+    /// The hint comes first, because an alarm has only the start of a long error.
+    fn with_connection_hint(&self, reason: String) -> String {
+        match crate::s3::connection_hint().filter(|_| self.root.is_none()) {
+            Some(hint) => format!("no connection ({hint}): {reason}"),
+            None => reason,
+        }
     }
 
     /// Whether the store has lately refused a write for lack of space. Small writes may succeed in

@@ -19,6 +19,8 @@ use tenure_wire::etcd::mvccpb::KeyValue;
 const KEYS: &[u8] = b"key";
 const LEASES: &[u8] = b"lease";
 const META: &[u8] = b"meta";
+/// An item in `META`.
+const CLUSTER: &[u8] = b"tenure_cluster";
 const AUTH: &[u8] = b"auth";
 const ROLES: &[u8] = b"authRoles";
 const USERS: &[u8] = b"authUsers";
@@ -39,6 +41,8 @@ pub struct Metadata {
     /// The index and term of the last applied log entry. The term is 0 in files from etcd 3.4.
     pub index: u64,
     pub term: u64,
+    /// The id of the Tenure cluster that has written the file. etcd ignores it.
+    pub cluster: Option<u64>,
     pub leases: Vec<Lease>,
     pub access: Access,
 }
@@ -114,6 +118,9 @@ pub fn write_after_keys<W: Write>(file: &mut Writer<W>, metadata: &Metadata) -> 
             file.item(name, compacted)?;
         }
     }
+    if let Some(cluster) = metadata.cluster {
+        file.item(CLUSTER, &cluster.to_be_bytes())?;
+    }
     file.item(b"term", &metadata.term.to_be_bytes())
 }
 
@@ -129,13 +136,25 @@ pub fn change_key(at: RevisionId, is_deletion: bool) -> Vec<u8> {
     name
 }
 
+/// Reads only [`Metadata::cluster`].
+pub fn read_cluster<R: Read + Seek>(file: &mut Reader<R>) -> Result<Option<u64>, Error> {
+    let mut cluster = None;
+    file.for_each(META, |name, value| {
+        if name == CLUSTER {
+            cluster = Some(number(value)?);
+        }
+        Ok(())
+    })?;
+    Ok(cluster)
+}
+
 /// Reads the whole database, and calls `change` for each key change, in order. The boolean argument
 /// marks a deletion, for which only the key is set.
 pub fn read<R: Read + Seek>(
     file: &mut Reader<R>,
     mut change: impl FnMut(RevisionId, bool, KeyValue) -> Result<(), String>,
 ) -> Result<Metadata, Error> {
-    let mut metadata = Metadata::default();
+    let mut metadata = Metadata { cluster: read_cluster(file)?, ..Metadata::default() };
     file.for_each(META, |name, value| {
         match name {
             b"consistent_index" => metadata.index = number(value)?,

@@ -130,6 +130,7 @@ fn etcd_state_is_read_back() {
     };
     let reader = Permission { perm_type: 0, key: "a".into(), range_end: "b".into() };
     let metadata = Metadata {
+        cluster: Some(7),
         compacted: Some(2),
         index: 12,
         term: 3,

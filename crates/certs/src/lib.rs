@@ -195,6 +195,43 @@ impl RevocationList {
         self.add_all(file, &lists)
     }
 
+    /// Joins files of revocation lists into one that revokes all their certificates. A file that
+    /// adds nothing is left out, and so is one that cannot be read, whose reason goes to `warn`.
+    pub fn merge(mut files: Vec<Vec<u8>>, warn: impl Fn(String)) -> Vec<u8> {
+        // The longest list usually has all the others.
+        files.retain(|file| !file.is_empty());
+        files.sort_by_key(|file| std::cmp::Reverse(file.len()));
+
+        let path = Path::new("a member's revoked.crl");
+        let mut all = Self::default();
+        let mut merged = String::new();
+        for file in files {
+            let mut revoked = Self::default();
+            if let Err(reason) = revoked.add(path, &file) {
+                warn(reason);
+                continue;
+            }
+            if revoked.0.is_subset(&all.0) {
+                continue;
+            }
+
+            all.0.extend(revoked.0);
+            let lists: Vec<CertificateRevocationListDer<'_>> = if tenure_text::is_pem(&file) {
+                blocks(path, &file).unwrap_or_default()
+            } else {
+                vec![file.into()]
+            };
+            merged.extend(lists.iter().map(|list| {
+                let pem = pem::Pem::new("X509 CRL", list.as_ref());
+                pem::encode_config(
+                    &pem,
+                    pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
+                )
+            }));
+        }
+        merged.into_bytes()
+    }
+
     /// Adds any lists in a file of trusted authorities, where OpenSSL would find them too.
     pub fn add_from_bundle(&mut self, file: &Path, pem: &[u8]) -> Result<(), String> {
         self.add_all(file, &blocks(file, pem)?)

@@ -1183,12 +1183,16 @@ pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
 pub(crate) struct AsMember {
     /// Act as the member with this data directory, without a login
     ///
-    /// Use this when you are locked out. The member must be running on this machine.
+    /// Use this when you are locked out, or to back up znodes that ACLs protect. The member must be running on this machine.
     #[arg(long, value_name = "DIR", global = true)]
     data_dir: Option<PathBuf>,
 }
 
 impl AsMember {
+    pub(crate) fn is_set(&self) -> bool {
+        self.data_dir.is_some()
+    }
+
     /// If `--data-dir` is given, replaces the login token with the member's secret from that
     /// directory.
     pub(crate) fn apply(&self, common: &CommonArgs) -> Result<CommonArgs, Failure> {

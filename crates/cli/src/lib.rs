@@ -14,6 +14,7 @@ mod arguments;
 mod commands;
 mod compat;
 mod connection;
+mod data_dir;
 mod error;
 mod output;
 mod supervise;
@@ -29,8 +30,8 @@ use tenure_machine::{NextChange, pretend_next_release};
 use crate::arguments::verbs;
 use crate::commands::{
     access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock,
-    log, member, migrate, namespace, once, pool, queue, relay, reserve, serve, service, session,
-    simulate, snapshot, status, tour, watch, znode,
+    log, member, migrate, namespace, once, pool, queue, relay, reserve, restore, serve, service,
+    session, simulate, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -167,7 +168,7 @@ enum CliCommand {
     #[command(subcommand)]
     Log(log::LogCommand),
     /// Create the data directory of a new member from a backup
-    Restore(snapshot::RestoreArgs),
+    Restore(restore::RestoreArgs),
     /// Move from etcd, ZooKeeper or Consul
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
@@ -524,7 +525,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Certs(args) => certs::run(args),
         CliCommand::Backup(args) => block_on(backup::run(common, args)),
         CliCommand::Log(args) => log::run(args),
-        CliCommand::Restore(args) => block_on(snapshot::restore(args)),
+        CliCommand::Restore(args) => block_on(restore::restore(args)),
         CliCommand::Migrate(args) => block_on(migrate::run(common, args)),
 
         CliCommand::Tour(args) => block_on(tour::run(*args)),

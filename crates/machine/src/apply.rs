@@ -176,6 +176,7 @@ impl Machine {
         self.end_receives_of_old_term(out);
         self.end_due_waits(out);
         self.watching_hold(out, |machine, _| machine.end_due_backup_wait());
+        self.end_due_lock_wait(out);
         self.run_due(out);
         self.requests.drop_old(self.stamp, batch.txns.len());
 
@@ -800,6 +801,9 @@ impl Commit<'_> {
         self.m.cluster = cluster;
         self.m.issuer = issuer;
         self.m.cluster_version = self.m.cluster_version.max(cluster_version);
+        if cluster_version >= 2 {
+            self.m.rollbacks.founded_at = self.m.wall;
+        }
         Ok(OpReply::Done)
     }
 

@@ -64,6 +64,7 @@ pub use rules::queues::reads::{JobCounts, QUEUE_STATS_MAX, QueueStats};
 pub use rules::quota::Usage;
 pub use rules::reads::QueryContext;
 pub use rules::record_list::file_of_page;
+pub use rules::recovery::{NamedObject, RESTORED_LOCK_WAIT_MS, RestoreChecklist};
 pub use rules::registry::NOT_CHECKED;
 pub use rules::registry::reads::{ProbedInstance, check_get};
 pub use rules::rollbacks::RESTARTS_MAX;

@@ -559,6 +559,7 @@ impl Machine {
             self.objects.next_deadline(),
             self.locks.next_deadline(),
             self.rollbacks.awaits_until,
+            self.recovery.locks_wait_until,
         ];
         deadlines.into_iter().flatten().min()
     }

@@ -39,8 +39,9 @@
 //!
 //! # Limits
 //!
-//! A client that has not reached the new cluster yet still believes in its lock, which another
-//! client can now get. Only the check of the token at the resource detects that.
+//! A client that has not reached the new cluster yet still believes in its lock. Native locks wait
+//! for it, but not those of other protocols, nor for a longer TTL that the backup does not show.
+//! Only the check of the token at the resource detects a second holder then.
 
 use crate::commit::{Commit, sum_event};
 use crate::entry::command::{Ticket, Txn};

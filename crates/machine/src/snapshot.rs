@@ -534,7 +534,7 @@ fn check_links(m: &Machine) -> Result<(), DecodeError> {
     for (_, waiter) in m.waits.table.iter() {
         let lock = waiter.single_queue().filter(|on| on.kind() == LOCKS);
         // A free lock only has waiters during a hold, or if one of them also waits for other locks.
-        let is_blocked = m.holds_work()
+        let is_blocked = m.holds_locks()
             || m.waits.any_multi_queue_waiter()
             || lock.is_none_or(|lock| m.locks.get(lock).is_some());
         let is_alive = waiter.session == SessionId(0) || m.sessions.get(waiter.session).is_some();

@@ -140,6 +140,13 @@ pub fn check(file: &mut File, path: &Path) -> Result<u64, ImportError> {
     }
 }
 
+/// The Tenure cluster that has written a file in etcd's format. `None` for any other file.
+pub fn cluster_of(path: &Path) -> Option<u64> {
+    let file = File::open(path).ok()?;
+    let length = file.metadata().ok()?.len();
+    etcd::read_cluster(&mut Reader::open(file, length).ok()?).ok()?
+}
+
 /// Reads an etcd snapshot. `path` is used in error messages. If `unhashed` is set, a missing or
 /// wrong hash is accepted.
 pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState, ImportError> {
@@ -410,6 +417,7 @@ impl ImportedState {
         let member = member_id(name, cluster_token);
         let restore = RestoreOptions {
             voters: 1,
+            awaits_resume: false,
             member,
             name: name.to_owned(),
             cluster_token: cluster_token.to_owned(),

@@ -5,7 +5,7 @@
 //!
 //! A snapshot file. If there are record files, a part for each follows, and then an empty part with
 //! the id zero. A part has a CRC32C over its rest (u32), the id (u64), a length (u32), and the
-//! file.
+//! file. The member's list of revoked certificates, if it has one, is such a part too.
 //!
 //! # Restoring
 //!
@@ -55,20 +55,33 @@ pub struct Backup {
     pub is_format_0: bool,
     /// The offset and the length of each record file in the backup. `None` for a bare snapshot.
     pub record_files: Option<BTreeMap<u64, (u64, usize)>>,
+    /// The member's list of revoked certificates. Empty if it had none.
+    pub revocation_list: Vec<u8>,
 }
 
 /// Returns the bytes of the record file with an id, or none if it is missing.
 pub type RecordSource = Box<dyn FnMut(u64) -> io::Result<Vec<u8>> + Send>;
 
 const PART_HEAD_BYTES: usize = 16;
+/// The id of the part with the revoked certificates. No record file has it.
+const REVOCATION_PART: u64 = u64::MAX;
 
 /// Encodes a record file as a part of a backup. The id zero makes the last part.
 pub fn backup_part(file: u64, records: &[FinishedRecord]) -> Vec<u8> {
     let bytes = if file == 0 { Vec::new() } else { record_file::encode(records) };
+    encode_part(file, &bytes)
+}
+
+/// Encodes a list of revoked certificates as a part of a backup.
+pub fn revocation_part(list: &[u8]) -> Vec<u8> {
+    encode_part(REVOCATION_PART, list)
+}
+
+fn encode_part(file: u64, bytes: &[u8]) -> Vec<u8> {
     let mut part = vec![0; 4];
     part.put_u64_le(file);
     part.put_u32_le(bytes.len() as u32);
-    part.extend_from_slice(&bytes);
+    part.extend_from_slice(bytes);
     let crc = crc32c::crc32c(&part[4..]);
     part[..4].copy_from_slice(&crc.to_le_bytes());
     part
@@ -136,6 +149,8 @@ pub struct RestoreOptions {
     pub storage: [u8; 16],
     /// How many voters must start before a restored cluster accepts writes.
     pub voters: u32,
+    /// Whether a restored cluster holds new work back until an operator resumes it.
+    pub awaits_resume: bool,
 }
 
 #[derive(Debug)]
@@ -227,7 +242,12 @@ impl Backup {
 
         // Any bytes after the snapshot are the parts with the record files.
         let record_files = end.map(|end| read_parts(disk, file, end)).transpose();
-        let record_files = record_files.map_err(|error| from_load_error(file, error))?;
+        let mut record_files = record_files.map_err(|error| from_load_error(file, error))?;
+        let revocation_list = match record_files.as_mut().and_then(|it| it.remove(&REVOCATION_PART))
+        {
+            Some((offset, len)) => disk.read(file, offset, len).map_err(unreadable)?,
+            None => Vec::new(),
+        };
 
         let digest = digest(disk, file, bytes).map_err(unreadable)?;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
@@ -241,7 +261,13 @@ impl Backup {
             machine,
             is_format_0,
             record_files,
+            revocation_list,
         })
+    }
+
+    /// The id of the cluster that a backup file belongs to. This reads only the file's header.
+    pub fn cluster_of(disk: &mut dyn Disk, file: &str) -> Result<u64, BackupError> {
+        snapshot::read_cluster(disk, file).map_err(|error| from_load_error(file, error))
     }
 
     /// Creates the data directory of a single-member cluster from the state of a backup, in any
@@ -253,6 +279,9 @@ impl Backup {
         restore: &RestoreOptions,
     ) -> Result<Position, BackupError> {
         // Prepare the state in memory first, so that a refusal leaves the directory untouched.
+        if restore.identity.is_none() {
+            machine.keep_held_locks_back();
+        }
         let position =
             machine.restore(restore.revision, restore.identity).map_err(|rejection| {
                 let reason = match rejection {
@@ -262,6 +291,9 @@ impl Backup {
                 BackupError::Refused { reason }
             })?;
         machine.await_voters(restore.voters);
+        if restore.awaits_resume {
+            machine.await_resume();
+        }
         assert_eq!(machine.position(), position, "the log continues where the state ends");
 
         check_empty(directory)?;
@@ -475,6 +507,7 @@ mod tests {
 
     fn restore(revision: u64, identity: Option<(u64, [u8; 16])>) -> RestoreOptions {
         RestoreOptions {
+            awaits_resume: false,
             voters: 1,
             member: MemberId(2),
             name: "n0".to_owned(),
@@ -504,7 +537,8 @@ mod tests {
             assert!(new.member.is_leader());
             let machine = new.member.machine();
             assert_eq!((machine.issuer(), machine.compacted()), (issuer, Revision(1 << 40)));
-            assert!(machine.lock(NS, b"held").is_none() && machine.session(SessionId(9)).is_none());
+            assert!(machine.session(SessionId(9)).is_none());
+            assert!(round > 0 || machine.lock(NS, b"held").is_some(), "it waits for its TTL");
             assert!(machine.get(&Key::new(Space::Keys, NS, b"k")).is_some());
             assert!(
                 machine.member(MemberId(1)).is_none(),

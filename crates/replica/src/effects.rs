@@ -209,6 +209,8 @@ pub enum Alarm {
     AwaitingMembers { missing: u32 },
     /// This restored cluster of `voters` waits for an operator, because the old one serves again.
     OldCluster { voters: u32 },
+    /// This restored cluster holds new work back until an operator resumes it.
+    Restored,
     /// A `settle` function has recently kept new work from beginning, in the settle period.
     Settling,
     /// A chain of a continuous backup has entries that the cluster lacks.
@@ -431,6 +433,33 @@ impl fmt::Display for Alarm {
                  copy, and start its machine as a member of the old cluster, with an empty \
                  directory. To give those writes up, so that their work can run again, run `tenure \
                  member expect {voters} --accept-loss` at this copy, once it has a leader"
+            ),
+            Self::Restored => write!(
+                f,
+                "the cluster was restored from a backup, and lacks every later change, so new work \
+                 waits. First compare its jobs, keys, pools and counters with your own records of \
+                 that period. `tenure pool take POOL UNITS --key KEY --repair` records a lost sale, \
+                 and `tenure counter set COUNTER VALUE --repair` corrects a counter. Then run \
+                 `tenure backup resume`"
+            ),
+            Self::BackupForked {
+                location,
+                chain,
+                cluster_token,
+                state: BackupForkState::OfEarlierCluster,
+                ..
+            } => write!(
+                f,
+                "this cluster has started empty where the backup at {location} has followed cluster \
+                 {chain}, whose finished work could run again, so new work waits. If the members \
+                 have started with the wrong directory, start them with the right one. If the data \
+                 is lost, stop all members, move their directories away, run `tenure restore {} \
+                 --chain {} --data-dir DIR --name NAME --cluster-token {} --replace`, and start the \
+                 members. To start afresh instead, run `tenure backup accept-loss`, and give the \
+                 backup a new location. The old backup stays as it is",
+                shell_word(location),
+                shell_word(chain),
+                shell_word(cluster_token)
             ),
             Self::Settling => write!(
                 f,

@@ -10,7 +10,7 @@
 //! problem that all members share, such as an expiring certificate, would remove all of them.
 
 use crate::effects::Alarm;
-use tenure_machine::{BackupForkState, MemberId, MemoryLevel};
+use tenure_machine::{MemberId, MemoryLevel};
 
 /// How well a cluster works, from best to worst. The numbers are the values of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,6 +115,7 @@ problem_kinds! {
     40 BackupForked "BACKUP_FORKED" Warning "a backup has writes that the cluster lacks"
     41 OldCluster "OLD_CLUSTER" Unavailable "the old cluster has served since this restore"
     42 Settling "SETTLING" Warning "`settle` holds new work back"
+    43 Restored "RESTORED" Degraded "new work waits until the restored cluster is resumed"
 }
 
 impl ProblemKind {
@@ -156,10 +157,11 @@ impl Alarm {
             Self::Fork { .. } | Self::OwnFork { .. } => ProblemKind::Forked,
             Self::Duplicate { .. } => ProblemKind::Duplicate,
             Self::SecondCluster { .. } => ProblemKind::SecondCluster,
-            Self::BackupForked { state: BackupForkState::HoldsWork, .. } => ProblemKind::RolledBack,
+            Self::BackupForked { state, .. } if state.holds_work() => ProblemKind::RolledBack,
             Self::BackupForked { .. } => ProblemKind::BackupForked,
             Self::OldCluster { .. } => ProblemKind::OldCluster,
             Self::Settling => ProblemKind::Settling,
+            Self::Restored => ProblemKind::Restored,
             Self::BackupStale { .. } => ProblemKind::BackupStale,
             Self::BackupFailed { .. } => ProblemKind::BackupFailed,
             Self::RecordStore { refuses_calls: true, .. } => ProblemKind::StoreUnavailable,

@@ -52,7 +52,7 @@ mod snapshot;
 pub use address::{is_loopback, is_unspecified};
 pub use backup::{
     Backup, BackupError, RecordSource, RestoreOptions, backup_part, count_lost_results,
-    create_from_import, read_blocks,
+    create_from_import, read_blocks, revocation_part,
 };
 pub use clock::Millis;
 #[cfg(debug_assertions)]

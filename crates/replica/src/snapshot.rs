@@ -257,6 +257,12 @@ pub(crate) fn read(
     Ok((meta, (file.at < file.len).then_some(file.at)))
 }
 
+/// Reads the id of the cluster from the header.
+pub(crate) fn read_cluster(disk: &mut dyn Disk, name: &str) -> Result<u64, LoadError> {
+    let len = disk.len(name)?;
+    read_meta(&mut Source { disk, name, len, at: 0, buffer: Bytes::new() }).map(|meta| meta.cluster)
+}
+
 /// Checks the blocks that begin in `range`, which starts where the previous call has ended. Returns
 /// where this call has ended, and whether that is the end of the file.
 pub(crate) fn verify(

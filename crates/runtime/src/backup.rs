@@ -15,7 +15,7 @@ pub use tenure_machine::{Machine, MemberId, Revision};
 pub use tenure_replica::{Backup, BackupError, RecordSource};
 use tenure_replica::{Disk, RestoreOptions, count_lost_results, record_file, revision_at};
 
-use crate::config::{Config, RESTORED_FILE};
+use crate::config::{Config, RESTORED_FILE, REVOKED_FILE};
 use crate::driver::disk_fs::{DirectoryError, FsDisk, read_at_most, replace_file};
 use crate::member_id;
 
@@ -36,6 +36,10 @@ pub struct RestoreConfig {
     pub revision: Option<u64>,
     /// How many voters must start before the cluster accepts writes, unless its flags list them.
     pub voters: u32,
+    /// Whether the cluster holds new work back until an operator resumes it.
+    pub awaits_resume: bool,
+    /// The list of revoked certificates for the new directory. Empty if there is none.
+    pub revocation_list: Vec<u8>,
 }
 
 /// What a server can know about a restored directory that has never run, without loading it.
@@ -120,9 +124,14 @@ pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
     let mut disk = ReadOnlyDisk::open(file).map_err(unreadable)?;
     let mut backup = Backup::read(&mut disk, &name)?;
 
-    // The record files are inside a backup, or beside a member's own snapshot. A missing file reads
-    // as empty, and its results count as lost.
+    // The revoked certificates and the record files are inside a backup, or beside a member's own
+    // snapshot. A missing record file reads as empty, and its results count as lost.
     let is_of_member = file.ends_with(format!("snapshot-{:016x}", backup.position.index.0));
+    if is_of_member && backup.revocation_list.is_empty() {
+        let directory = file.parent().unwrap_or(file);
+        backup.revocation_list = read_revocation_list(directory).map_err(unreadable)?;
+    }
+
     let path = file.to_owned();
     let mut records: RecordSource = match backup.record_files.take() {
         Some(parts) => Box::new(move |id| {
@@ -147,6 +156,21 @@ pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
 
     let lost_results = count_lost_results(&backup.machine, &mut records).map_err(unreadable)?;
     Ok(OpenBackup { backup, records, lost_results })
+}
+
+/// The id of the cluster that a backup file belongs to. This reads only the file's header.
+pub fn cluster_of(file: &Path) -> Result<u64, BackupError> {
+    let name = file.display().to_string();
+    let unreadable = |error| BackupError::Unreadable { file: name.clone(), error };
+    Backup::cluster_of(&mut ReadOnlyDisk::open(file).map_err(unreadable)?, &name)
+}
+
+/// The list of revoked certificates in a data directory. Empty if there is none.
+pub fn read_revocation_list(data_dir: &Path) -> io::Result<Vec<u8>> {
+    match std::fs::read(data_dir.join(REVOKED_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read,
+    }
 }
 
 fn is_stream(file: &Path) -> bool {
@@ -197,6 +221,7 @@ pub fn restore(
         identity,
         storage,
         voters: config.voters,
+        awaits_resume: config.awaits_resume,
     };
     let position = Backup::restore(machine, records, &mut directory, &options)
         .map_err(RestoreError::Backup)?;
@@ -204,8 +229,14 @@ pub fn restore(
     // Mark the directory as restored, with the time of the backup and the number of voters.
     let marker = format!("{} {}", lost_from_ms.unwrap_or(config.newest_ms), config.voters);
     let server = Config { data_dir: config.data_dir.clone(), ..Config::default() };
-    replace_file(&server, RESTORED_FILE, marker.as_bytes())
-        .map_err(|error| DirectoryError::Access(server.data_dir, error))?;
+    let write = |name, content| {
+        replace_file(&server, name, content)
+            .map_err(|error| DirectoryError::Access(server.data_dir.clone(), error))
+    };
+    if !config.revocation_list.is_empty() {
+        write(REVOKED_FILE, &config.revocation_list)?;
+    }
+    write(RESTORED_FILE, marker.as_bytes())?;
     directory.make_private();
 
     Ok(RestoredMember {

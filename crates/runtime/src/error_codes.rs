@@ -57,9 +57,10 @@ pub fn code_of_rule_error(code: RuleErrorCode) -> &'static str {
         RuleErrorCode::NotFound => "NOT_FOUND",
         RuleErrorCode::Invalid => "INVALID",
         RuleErrorCode::Duplicate => "DUPLICATE",
-        // To a client, both mean that the record of a key is out of reach for now.
+        // To a client, all of these mean that the record of a key is out of reach for now.
         RuleErrorCode::StoreUnavailable
         | RuleErrorCode::RolledBack
+        | RuleErrorCode::AwaitingResume
         | RuleErrorCode::AwaitingBackups => "STORE_UNAVAILABLE",
         RuleErrorCode::Denied => "DENIED",
         RuleErrorCode::Unauthenticated => "UNAUTHENTICATED",

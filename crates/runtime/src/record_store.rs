@@ -426,7 +426,7 @@ impl CopyDecision {
     /// Returns `None` if the store cannot be used.
     fn new(machine: &Machine, marks: &Marks, writer: u64, window: u64) -> Option<Self> {
         // A restore may soon replace this state.
-        if machine.holds_work() {
+        if machine.may_be_rolled_back() {
             return None;
         }
 

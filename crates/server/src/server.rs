@@ -24,7 +24,7 @@ use tenure_runtime::driver::event_loop::{Driver, DriverExit, PeerTransport};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::memory_budget::ConnectionBudget;
 use tenure_runtime::listener::ListenerTls;
-use tenure_runtime::peers::invite::inherit_restrictions;
+use tenure_runtime::peers::invite::{inherit_restrictions, inherit_restrictions_of_list};
 use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
 use tenure_runtime::peers::{PeerLimits, Peers};
 use tenure_runtime::record_store;
@@ -218,7 +218,8 @@ impl Server {
         if let PeerSecurity::Tls(tls) = &trust {
             settings.peer_tls.get_or_init(|| tls.clone());
         }
-        if member.is_empty() {
+        let was_empty = member.is_empty();
+        if was_empty {
             inherit_restrictions(&config).await;
         }
         let is_joining = matches!(trust, PeerSecurity::Join(_));
@@ -276,6 +277,11 @@ impl Server {
         tasks.push(connecting);
         if checks_backup {
             tasks.push(tokio::spawn(founding::watch_backup(config.clone(), driver.handle.clone())));
+        }
+
+        if let Some(tls) = ports.client_tls().filter(|_| was_empty && config.join.is_none()) {
+            let inherit = inherit_restrictions_of_list(config.clone(), move || tls.reload());
+            tasks.push(tokio::spawn(inherit));
         }
 
         // Begin to serve clients.

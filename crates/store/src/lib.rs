@@ -32,6 +32,7 @@ use tokio_postgres::Row;
 use crate::connection::{Connection, Error, query};
 use crate::pool::Pool;
 use crate::settings::Settings;
+pub use crate::settings::password_from_file;
 
 /// The version of `tables.sql`.
 const VERSION: i32 = 1;

@@ -362,23 +362,31 @@ impl Settings {
 
     fn password_from_file(&self, host: &Host) -> Result<Option<String>, String> {
         let Some(file) = &self.password_file.find() else { return Ok(None) };
-        let contents = String::from_utf8_lossy(&tenure_certs::read(file)?).into_owned();
 
         let name = if host.name == default_host() { "localhost" } else { &host.name };
         let database = self.config.get_dbname().unwrap_or_default();
         let user = self.config.get_user().unwrap_or_default();
-        let password = find_password(&contents, [name, &host.port.to_string(), database, user]);
-
-        // Unlike libpq, this allows the group, which is how Kubernetes shares a secret with a pod.
-        let is_public = std::fs::metadata(file).is_ok_and(|found| found.mode() & 0o007 != 0);
-        if password.is_some() && is_public {
-            let file = file.display();
-            return Err(format!(
-                "every user of this machine can access the password in {file}: `chmod o= {file}`"
-            ));
-        }
-        Ok(password)
+        password_from_file(file, [name, &host.port.to_string(), database, user])
     }
+}
+
+/// Looks up a host, a port, a database and a user in a password file of libpq.
+///
+/// # Errors
+/// If the file cannot be read, or other users can read the password.
+pub fn password_from_file(file: &Path, wanted: [&str; 4]) -> Result<Option<String>, String> {
+    let contents = String::from_utf8_lossy(&tenure_certs::read(file)?).into_owned();
+    let password = find_password(&contents, wanted);
+
+    // Unlike libpq, this allows the group, which is how Kubernetes shares a secret with a pod.
+    let is_public = std::fs::metadata(file).is_ok_and(|found| found.mode() & 0o007 != 0);
+    if password.is_some() && is_public {
+        let file = file.display();
+        return Err(format!(
+            "every user of this machine can access the password in {file}: `chmod o= {file}`"
+        ));
+    }
+    Ok(password)
 }
 
 /// Returns the password of the first line that matches the host, port, database and user.

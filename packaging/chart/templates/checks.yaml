@@ -1,10 +1,14 @@
 {{- /*
-Refuses what would harm an existing cluster. `lookup` finds nothing under `helm template`, and
+Refuses an open cluster, and what would harm an existing one. `lookup` finds nothing under `helm template`, and
 `helm rollback` renders nothing, so neither is checked.
 */}}
 {{- $name := include "tenure.name" . }}
 {{- $namespace := .Release.Namespace }}
 {{- $members := int .Values.members }}
+
+{{- if not (or .Values.tls .Values.insecure) }}
+  {{- fail "tls: without it, every pod that reaches the service may read and change all data. Set tls=true, as the chart's README shows, or accept that with --set insecure=true" }}
+{{- end }}
 
 {{- /* The volumes outlast a release, and their data lists the voters. */}}
 {{- range until $members }}

@@ -227,6 +227,7 @@ impl<E: Environment> Writer<E> {
             return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
         }
         cluster.entries.clear();
+        cluster.revocation_list.clear();
 
         let mut comparison = Comparison::default();
         let mut forks = BTreeMap::<_, Vec<_>>::new();

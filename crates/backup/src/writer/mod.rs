@@ -10,8 +10,8 @@
 //! entry again. If the member has the same one, the chain continues. Otherwise a new one begins.
 //! Before that, it reports each chain with entries that the cluster lacks: see `comparison.rs`.
 //!
-//! A location belongs to the cluster whose base it has. Any other cluster only gets an alarm: it is
-//! usually an empty one that was founded after the loss of all disks.
+//! A location belongs to the cluster whose base it has. Any other cluster gets an alarm. One that
+//! was founded in place of the followed cluster also holds new work back: see `successor.rs`.
 //!
 //! # Limits
 //!
@@ -19,6 +19,7 @@
 //! the next chain begins after a gap.
 
 mod comparison;
+mod successor;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -39,12 +40,14 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use self::comparison::{forked_at, newest_restart};
+use self::successor::Followed;
 use crate::Error;
 use crate::chain::{self, Base, Chain, Clocks, Segment};
 use crate::expiry::{self, Verified};
 use crate::forks::has_two_histories;
 use crate::object_storage::Store;
 use crate::replay::{decode_segment, digest_of};
+use crate::revocations;
 
 /// How much of the log may wait in memory, and how much goes into one segment.
 const BUFFER_BYTES: usize = 64 << 20;
@@ -144,6 +147,9 @@ struct Progress {
     wants_base: bool,
     /// When the buffer last had all that the member had applied.
     caught_up_at: Option<Instant>,
+    /// The newest list of revoked certificates that a member has sent, and those not stored yet.
+    revocation_list: Vec<u8>,
+    unstored_lists: Vec<Vec<u8>>,
 }
 
 /// What the next report says.
@@ -219,6 +225,7 @@ pub struct Writer<E> {
     member: Mutex<usize>,
     progress: Mutex<Progress>,
     report: Mutex<Report>,
+    followed: Mutex<Followed>,
     /// Wakes `send_reports`.
     has_compared: Notify,
     /// Wakes `upload` at the end of a chain, and at the first write after a restart.
@@ -271,7 +278,7 @@ async fn next_reply(
 
 impl<E: Environment> Writer<E> {
     pub fn new(store: Store, environment: E, options: Options) -> Self {
-        let (member, progress, report) = Default::default();
+        let (member, progress, report, followed) = Default::default();
         Self {
             store,
             environment,
@@ -279,6 +286,7 @@ impl<E: Environment> Writer<E> {
             member,
             progress,
             report,
+            followed,
             has_compared: Notify::new(),
             upload_now: Notify::new(),
             clock_reading: Mutex::new((Instant::now(), unix_ms())),
@@ -382,6 +390,8 @@ impl<E: Environment> Writer<E> {
             lock(&self.report).stored_at = None;
             return Err(Error::Unavailable(refusal));
         }
+
+        own.iter().for_each(|chain| lock(&self.followed).note_chain(chain));
         Ok(own)
     }
 
@@ -478,8 +488,11 @@ impl<E: Environment> Writer<E> {
     ) -> Result<(Streaming<SnapshotFollowReply>, SnapshotFollowReply), Error> {
         let (channel, token) = self.environment.connect(member).await?;
         let request = SnapshotFollowRequest { index, backup: self.options.name.clone() };
-        let mut replies = response(SILENCE, grpc::stream(channel, &token, request)).await?;
-        next_reply(&mut replies).await.map(|first| (replies, first))
+        let mut replies = response(SILENCE, grpc::stream(channel.clone(), &token, request)).await?;
+        let first = next_reply(&mut replies).await?;
+
+        self.hold_successor(&first, channel, &token).await?;
+        Ok((replies, first))
     }
 
     /// Waits until any member responds, makes it the current one, and returns its response. The
@@ -581,6 +594,7 @@ impl<E: Environment> Writer<E> {
             // Until this write is stored, the chain looks like a start that lost nothing.
             let is_first_write =
                 has_only_started(&lock(&self.progress).cluster) && !has_only_started(&reply);
+            lock(&self.followed).note_reply(&reply);
             lock(&self.progress).receive(reply);
             if is_first_write {
                 self.upload_now.notify_one();
@@ -611,7 +625,7 @@ impl<E: Environment> Writer<E> {
 
             // Store the log up to the index that was needed when the round began, so that the round
             // ends under load too.
-            let mut result = Ok(());
+            let mut result = self.put_revocation_lists(chain).await;
             while result.is_ok() && self.has_unstored() && lock(&self.progress).stored < needed {
                 result = self.put_segment(chain, writer).await;
             }
@@ -636,6 +650,15 @@ impl<E: Environment> Writer<E> {
             self.record(Task::Upload, result.as_ref().copied());
             let _ = timeout_at(began + self.options.interval, self.upload_now.notified()).await;
         }
+    }
+
+    async fn put_revocation_lists(&self, chain: &str) -> Result<(), Error> {
+        let lists = lock(&self.progress).unstored_lists.clone();
+        for list in lists {
+            revocations::put(&self.store, chain::cluster_of(chain), &list).await?;
+            lock(&self.progress).unstored_lists.remove(0);
+        }
+        Ok(())
     }
 
     /// Stores the oldest buffered entries as one segment.
@@ -724,6 +747,7 @@ impl<E: Environment> Writer<E> {
 
         // Look for a missing base, a missing part, or a hole in the log.
         let chain = Chain::read(&self.store, name).await?;
+        lock(&self.followed).note_chain(&chain);
         let (end, end_ms) = chain.unbroken;
         let damage = match chain.bases.last() {
             // A new chain is still waiting for its first base.
@@ -1260,14 +1284,23 @@ impl<E: Environment> Writer<E> {
     /// Sends a report. Returns `None` if the user lacks the permission `write backups`.
     async fn send_if_permitted<Q: Method>(&self, request: Q) -> Result<Option<Q::Reply>, Error> {
         let (channel, token) = self.connect().await?;
-        let call = async {
-            match grpc::call(channel, &token, request).await {
-                Err(status) if status.code() == Code::PermissionDenied => Ok(None),
-                reply => reply.map(Some),
-            }
-        };
-        response(SILENCE, call).await
+        call_if_permitted(channel, &token, request).await
     }
+}
+
+/// Returns `None` if the user lacks the permission for the call.
+async fn call_if_permitted<Q: Method>(
+    channel: Channel,
+    token: &AuthToken,
+    request: Q,
+) -> Result<Option<Q::Reply>, Error> {
+    let call = async {
+        match grpc::call(channel, token, request).await {
+            Err(status) if status.code() == Code::PermissionDenied => Ok(None),
+            reply => reply.map(Some),
+        }
+    };
+    response(SILENCE, call).await
 }
 
 /// Warns every hour while the user may not report, and says when that has ended.
@@ -1292,6 +1325,12 @@ fn log_permission(is_permitted: bool, warned_at: &mut Option<Instant>) {
 impl Progress {
     /// Adds the entries of a member's message to the buffer.
     fn receive(&mut self, mut reply: SnapshotFollowReply) {
+        let list = Vec::from(std::mem::take(&mut reply.revocation_list));
+        if !list.is_empty() && list != self.revocation_list {
+            self.revocation_list.clone_from(&list);
+            self.unstored_lists.push(list);
+        }
+
         for entry in std::mem::take(&mut reply.entries) {
             self.buffer_bytes += size_of_entry(&entry);
             if let Some(time) = Batch::time_of(&entry.data) {

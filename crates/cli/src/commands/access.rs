@@ -47,7 +47,7 @@ const CLUSTER_KINDS: [&str; 3] = ["members", "backups", "history"];
 #[command(after_help = "Examples:
   tenure user add alice --role billing    asks for the password
   tenure user add patroni --no-password   needs a certificate with this name
-  tenure user password root --data-dir ./tenure-data
+  tenure user password root --data-dir /var/lib/tenure
 
 Use the last one on the machine of a member if the password of root is lost.")]
 pub(crate) struct UserArgs {

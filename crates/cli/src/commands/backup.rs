@@ -13,6 +13,7 @@ use tenure_backup::chain::{Chain, Until, choose, older_rivals};
 use tenure_backup::forks::{Lineage, heads, without_abandoned_starts};
 use tenure_backup::object_storage::{Key, Store};
 use tenure_backup::replay::{Event, LaterWork, Replayed, Replayer};
+use tenure_backup::revocations;
 use tenure_backup::writer::{Environment, Options, Writer};
 use tenure_client::units::duration;
 use tenure_client::{AuthToken, grpc};
@@ -22,11 +23,12 @@ use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
 use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::restore::warn_of_lost_revocations;
 use crate::commands::serve::notify_systemd;
 use crate::commands::snapshot::{self, FileCommand};
 use crate::common::long_duration;
 use crate::common::read_file;
-use crate::connection::{CommonArgs, dial};
+use crate::connection::{AsMember, CommonArgs, dial};
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::{
     format_duration_ms, format_timestamp, print_fields, print_table, show, show_all, show_document,
@@ -88,9 +90,14 @@ pub(crate) enum BackupCommand {
     /// can run again. After a rollback, fencing tokens and sequences jump ahead, and all sessions
     /// and watches end. `tenure restore` brings the writes back instead.
     AcceptLoss,
+    /// Let new work begin in a restored cluster, once you have compared it with your own records
+    ///
+    /// This ends the alarm RESTORED, and starts the settle period. It gives up no writes that a
+    /// backup has.
+    Resume,
     /// Show or set how much longer a restored cluster has `settle` asked before new work
     ///
-    /// The backup may lack work that has run. For a day after a restore, clients and gates with a
+    /// The backup may lack work that has run. For a day after `resume`, clients and gates with a
     /// `settle` function therefore ask it first. End that once no client retries a request, and no
     /// job waits, from before the restore.
     SettlePeriod {
@@ -126,6 +133,8 @@ pub(crate) struct RunArgs {
     /// It needs no login, and reveals only the id of the cluster.
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
+    #[command(flatten)]
+    as_member: AsMember,
     /// Name in the status and the alarms [default: the URL]
     #[arg(long)]
     name: Option<String>,
@@ -226,6 +235,7 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
             show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
         }
         BackupCommand::AcceptLoss => accept_loss(common).await,
+        BackupCommand::Resume => resume(common).await,
         BackupCommand::SettlePeriod { remaining } => run_settle_period(common, remaining).await,
         BackupCommand::File(command) => snapshot::run(common, command).await,
     }
@@ -239,10 +249,31 @@ async fn accept_loss(common: &CommonArgs) -> CommandResult {
             out!("there is nothing to accept: no backup reports writes that the cluster lacks");
             return;
         }
-        out!("the writes that only the backup has are given up, and expire after a week or more");
+        if reply.was_earlier_cluster {
+            out!("the earlier cluster's backup stays as it is: back this one up to a new location");
+        } else {
+            out!(
+                "the writes that only the backup has are given up, and expire after a week or more"
+            );
+        }
         if reply.was_rollback {
             out!("tokens and sequences have jumped ahead, and all sessions and watches have ended");
             out!("if the cluster has a record store, now run `tenure store claim`");
+        }
+    })
+}
+
+async fn resume(common: &CommonArgs) -> CommandResult {
+    let request = v1::RestoreConfigureRequest { resume: true, ..Default::default() };
+    let reply = common.client()?.change(request).await?;
+
+    show::<v1::RestoreConfigureReply>(reply.resumed, || {
+        if !reply.resumed {
+            out!("there is nothing to resume: no restore holds new work back");
+        } else if reply.missing_voters > 0 {
+            out!("resumed: new work begins when {} more voters have started", reply.missing_voters);
+        } else {
+            out!("resumed: the restore no longer holds new work back");
         }
     })
 }
@@ -299,7 +330,7 @@ impl Process<'_> {
 
 impl Environment for Process<'_> {
     fn member_count(&self) -> usize {
-        self.common.endpoints.len().max(1)
+        if self.args.as_member.is_set() { 1 } else { self.common.endpoints.len().max(1) }
     }
 
     /// Connects and logs in to the endpoint with the index `member`. A denied login is a wrong
@@ -310,20 +341,24 @@ impl Environment for Process<'_> {
             _ => Error::Unavailable(failure.message),
         };
 
-        let endpoint = &self.common.endpoints[member];
-        let tls = self.common.tls().map_err(failed)?;
+        // A member has a new token after each start.
+        let common = self.args.as_member.apply(self.common).map_err(failed)?;
+        let endpoint = &common.endpoints[member];
+        let tls = common.tls().map_err(failed)?;
         // The writer has its own time limits for calls.
         let dialled =
             dial(endpoint, tls.as_ref(), CONNECT_TIMEOUT, Duration::from_secs(3_600)).await;
         let (_, channel) =
             dialled.map_err(|reason| Error::Unavailable(format!("{endpoint}: {reason}")))?;
 
-        if let Some(token) = self.renew_token(channel.clone()).await {
+        if !self.args.as_member.is_set()
+            && let Some(token) = self.renew_token(channel.clone()).await
+        {
             return Ok((channel, Some(token)));
         }
 
         // An ordinary client logs in, and the writer only takes its token.
-        let client = self.common.quiet_client(std::slice::from_ref(endpoint)).map_err(failed)?;
+        let client = common.quiet_client(std::slice::from_ref(endpoint)).map_err(failed)?;
         let token = tokio::time::timeout(self.common.command_timeout, client.auth_token()).await;
         let token = token
             .map_err(|_| Error::Unavailable(format!("{endpoint}: no response to the login")))?;
@@ -529,6 +564,7 @@ pub(crate) struct Restorable {
     pub(crate) state: Replayed,
     pub(crate) newest_ms: u64,
     pub(crate) newest_revision: u64,
+    pub(crate) revocation_list: Vec<u8>,
 }
 
 /// What the operator has said about the old cluster.
@@ -606,7 +642,10 @@ pub(crate) async fn read(
     // The restored cluster must begin above the revisions of every chain, or tokens could repeat.
     let newest_revision =
         related.iter().flat_map(|chain| &chain.bases).map(|base| base.revision).max().unwrap_or(0);
-    Ok(Restorable { state, newest_ms, newest_revision })
+
+    let revocation_list =
+        revocations::read(&store, chain.cluster(), warn_of_lost_revocations).await?;
+    Ok(Restorable { state, newest_ms, newest_revision, revocation_list })
 }
 
 fn of_same_cluster(chains: &[Chain], chain: &Chain) -> Vec<Chain> {

@@ -21,15 +21,15 @@ use crate::error::{CommandResult, Failure, exit};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DataDirArg {
-    /// Data directory of a member of this machine
-    #[arg(
-        long,
-        env = "TENURE_DATA_DIR",
-        hide_env_values = true,
-        default_value = "tenure-data",
-        value_name = "DIR"
-    )]
-    data_dir: PathBuf,
+    /// Data directory of a member of this machine [default: ~/.local/share/tenure/server]
+    #[arg(long, env = "TENURE_DATA_DIR", hide_env_values = true, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+impl DataDirArg {
+    fn path(&self) -> Result<PathBuf, Failure> {
+        crate::data_dir::SERVER.or_flag(self.data_dir.as_deref())
+    }
 }
 
 /// Where the cluster secret is read from.
@@ -134,7 +134,10 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
         }
         CertsCommand::Revoke { files, secret_source, crl } => {
             let certs = secret_source.certs()?;
-            let list = crl.unwrap_or_else(|| secret_source.directory.data_dir.join(REVOKED_FILE));
+            let list = match crl {
+                Some(list) => list,
+                None => secret_source.directory.path()?.join(REVOKED_FILE),
+            };
             for file in files {
                 let (text, revoked) = certs.revoke(&list, &file).map_err(usage_failure)?;
                 write_for_member(&list, &text)?;
@@ -144,27 +147,28 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
             }
             out!("the list is {}: every member needs it", list.display());
         }
-        CertsCommand::TlsOnly { directory, undo } => tls_only(&directory.data_dir, undo)?,
+        CertsCommand::TlsOnly { directory, undo } => tls_only(&directory.path()?, undo)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 impl SecretSource {
     fn certs(&self) -> Result<Certs, Failure> {
-        let stored_secret = self.directory.data_dir.join("cluster-secret");
-        let text = match read_cluster_secret(self.cluster_secret_file.as_deref())? {
-            Some(text) => text,
-            None => tenure_text::read(&stored_secret).map_err(|error| {
-                Failure::usage(format!(
-                    "cannot find the cluster's secret: {}: {error}",
-                    stored_secret.display()
-                ))
-                .hint(format!(
-                    "run this on the machine of a member with --data-dir DIR, or use \
-                     --cluster-secret-file FILE or {SECRET_VARIABLE}"
-                ))
-            })?,
-        };
+        if let Some(text) = read_cluster_secret(self.cluster_secret_file.as_deref())? {
+            return Certs::new(&text).map_err(usage_failure);
+        }
+
+        let stored_secret = self.directory.path()?.join("cluster-secret");
+        let text = tenure_text::read(&stored_secret).map_err(|error| {
+            Failure::usage(format!(
+                "cannot find the cluster's secret: {}: {error}",
+                stored_secret.display()
+            ))
+            .hint(format!(
+                "run this on the machine of a member with --data-dir DIR, or use \
+                 --cluster-secret-file FILE or {SECRET_VARIABLE}"
+            ))
+        })?;
         Certs::new(&text).map_err(usage_failure)
     }
 }

@@ -49,6 +49,9 @@ pub(crate) enum CounterCommand {
         /// Only if the counter has this value (exit code 10)
         #[arg(long, value_name = "N", allow_negative_numbers = true)]
         if_value: Option<i64>,
+        /// Correct the counter after a restore, even before `tenure backup resume`
+        #[arg(long)]
+        repair: bool,
     },
     /// List counters with their values
     List(ListArgs),
@@ -107,12 +110,13 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
             let counter = found(client.counter(&name).get().await?, "counter", &name)?;
             show::<v1::CounterGetReply>(name, || out!("{}", counter.value))
         }
-        CounterCommand::Set { name, value, if_value } => {
+        CounterCommand::Set { name, value, if_value, repair } => {
             let expect = if_value.map(|value| v1::CounterExpect { fact: Some(Fact::Value(value)) });
             let request = v1::CounterSetRequest {
                 name: name.clone(),
                 value: Some(value),
                 expect,
+                repair,
                 ..Default::default()
             };
             client.change(request).await?;

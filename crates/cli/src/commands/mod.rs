@@ -24,6 +24,7 @@ pub(crate) mod pool;
 pub(crate) mod queue;
 pub(crate) mod relay;
 pub(crate) mod reserve;
+pub(crate) mod restore;
 pub(crate) mod serve;
 pub(crate) mod service;
 pub(crate) mod session;

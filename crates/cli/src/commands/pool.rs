@@ -41,6 +41,17 @@ pub(crate) enum PoolCommand {
     },
     /// Add to the capacity of a pool
     Restock { pool: String, units: u64 },
+    /// Take units for good, without a hold
+    Take {
+        pool: String,
+        units: u64,
+        /// Idempotency key, such as the id of the order, so that a repeat takes no more
+        #[arg(long, value_name = "KEY")]
+        key: Option<String>,
+        /// Record a sale that a restore has lost, even before `tenure backup resume`
+        #[arg(long)]
+        repair: bool,
+    },
     /// Make confirmed units available again
     Return {
         pool: String,
@@ -60,6 +71,20 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
             return list!(client, PoolListRequest { prefix: prefix } => pools, limit, HEADINGS, row);
         }
         PoolCommand::Get { pool } => return get(&client, &pool).await,
+        PoolCommand::Take { pool, units, key, repair } => {
+            let request = v1::ReserveRequest {
+                pool: pool.clone(),
+                quantity: units,
+                key: key.unwrap_or_default(),
+                confirm: true,
+                repair,
+                ..Default::default()
+            };
+            let available = client.change(request).await?.available;
+            return show::<v1::ReserveReply>(&pool, || {
+                out!("{units} of {pool} confirmed, {available} available")
+            });
+        }
         PoolCommand::Delete { pool } => {
             let request = v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() };
             let reply = client.change(request).await;

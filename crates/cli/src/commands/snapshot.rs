@@ -1,28 +1,22 @@
-//! Backups in a single file: `tenure backup save` and `tenure backup inspect`. `tenure restore`
-//! creates the data directory of a new member from such a file, or from a continuous backup.
+//! Backups in a single file: `tenure backup save` and `tenure backup inspect`.
 //!
 //! A backup gets its file name only after it is completely on disk and every checksum was verified.
 //! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
-//! backup inspect`.
+//! backup inspect`. A backup of another cluster is never replaced: after the loss of a disk, it is
+//! all that is left of that cluster.
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure_backup::chain::Until;
 use tenure_client::file::NewFile;
 use tenure_client::{AuthToken, grpc};
-use tenure_machine::consul::{CatalogService, MEMBERS_SERVICE};
-use tenure_machine::{JOB_STATES, Machine, MemberRole};
+use tenure_machine::{JOB_STATES, Machine};
 use tenure_migrate::import;
 use tenure_replica::ProblemKind;
-use tenure_runtime::backup::{
-    self, Backup, BackupError, OpenBackup, RecordSource, RestoreConfig, RestoreError,
-    RestoredMember,
-};
+use tenure_runtime::backup::{self, Backup, BackupError, OpenBackup};
 use tenure_wire::etcd::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, MemberListRequest, SnapshotRequest, StatusRequest,
 };
@@ -31,9 +25,8 @@ use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use crate::commands::backup::{self as continuous, Intent, SourceArgs};
 use crate::common::quoted;
-use crate::connection::CommonArgs;
+use crate::connection::{AsMember, CommonArgs};
 use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
 use crate::output::{format_timestamp, print_fields, show_document};
 
@@ -46,7 +39,7 @@ pub(crate) enum FileCommand {
     /// Save the state of a running member to a file, at one revision; writes continue meanwhile
     Save {
         /// File to write; `-` is standard output. An existing file is replaced when the new one is
-        /// complete
+        /// complete, unless it is the backup of another cluster
         file: PathBuf,
         /// Save the state of this member, even if it is behind the others or has no majority
         #[arg(long)]
@@ -58,6 +51,8 @@ pub(crate) enum FileCommand {
         /// only the newest N of this cluster and format
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         rotate: Option<u32>,
+        #[command(flatten)]
+        as_member: AsMember,
     },
     /// Check every checksum of a file, and show what it contains
     #[command(aliases = ["status", "get", "show"])]
@@ -75,15 +70,16 @@ pub(crate) enum Format {
 
 pub(crate) async fn run(common: &CommonArgs, command: FileCommand) -> CommandResult {
     match command {
-        FileCommand::Save { file: directory, stale, format, rotate: Some(count) } => {
+        FileCommand::Save { file: directory, stale, format, rotate: Some(count), as_member } => {
+            let common = &as_member.apply(common)?;
             let names = rotation_pattern(common, format).await?;
             let file = directory.join(jiff::Timestamp::now().strftime(&names).to_string());
             let saved = save(common, &file, stale, format).await?;
             delete_older(&directory, &names, &file, count as usize - 1)?;
             Ok(saved)
         }
-        FileCommand::Save { file, stale, format, rotate: None } => {
-            save(common, &file, stale, format).await
+        FileCommand::Save { file, stale, format, rotate: None, as_member } => {
+            save(&as_member.apply(common)?, &file, stale, format).await
         }
         FileCommand::Inspect { file } => show(&file, &read(&file)?.backup),
     }
@@ -169,6 +165,9 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
         }
         (None, _) => None,
     };
+    if let Some(written) = new.temp_path() {
+        check_same_cluster(file, written)?;
+    }
     new.commit().map_err(unwritable)?;
 
     match backup {
@@ -186,6 +185,35 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
             err!("saved {bytes} bytes");
             Ok(ExitCode::SUCCESS)
         }
+    }
+}
+
+/// Fails if `file` is a backup of another cluster than the one in `written`.
+fn check_same_cluster(file: &Path, written: &Path) -> Result<(), Failure> {
+    let Some(old) = cluster_of(file)? else { return Ok(()) };
+    if cluster_of(written)? == Some(old) {
+        return Ok(());
+    }
+
+    let name = quoted(&file.display().to_string());
+    let reason =
+        format!("{name} is the backup of another cluster, {old:016x}, and was not replaced");
+    Err(Failure::new(exit::CONFLICT, reason).hint(format!(
+        "if this cluster has lost its data and started empty, stop it, and use `tenure restore \
+         {name}`. Otherwise choose another file, or move this one away"
+    )))
+}
+
+/// The cluster that has written a backup, in either format. `None` for a missing or any other file.
+fn cluster_of(file: &Path) -> Result<Option<u64>, Failure> {
+    if !file.is_file() {
+        return Ok(None);
+    }
+    match backup::cluster_of(file) {
+        Ok(cluster) => Ok(Some(cluster)),
+        Err(BackupError::Damaged { .. }) => Ok(import::cluster_of(file)),
+        Err(error) => Err(backup_failure(&error)
+            .hint("it may be the backup of another cluster: choose another file, or move it away")),
     }
 }
 
@@ -312,13 +340,13 @@ fn status_failure(status: &tonic::Status) -> Failure {
     }
 }
 
-fn read(file: &Path) -> Result<OpenBackup, Failure> {
+pub(crate) fn read(file: &Path) -> Result<OpenBackup, Failure> {
     let open = backup::read(file).map_err(|error| backup_failure(&error))?;
     warn_of_lost_results(open.lost_results);
     Ok(open)
 }
 
-fn warn_of_lost_results(count: usize) {
+pub(crate) fn warn_of_lost_results(count: usize) {
     if count > 0 {
         err!(
             "warning: the backup lacks the results of {count} idempotency records: a retry gets an \
@@ -370,7 +398,7 @@ pub(crate) fn contents_document(machine: &Machine) -> Value {
 }
 
 /// The number of jobs, and how many are in each state.
-fn jobs(machine: &Machine) -> String {
+pub(crate) fn jobs(machine: &Machine) -> String {
     let counts = machine.job_counts().states;
     let states = counts.iter().zip(JOB_STATES).filter(|(count, _)| **count > 0);
     let states: Vec<_> = states.map(|(count, state)| format!("{count} {state}")).collect();
@@ -382,7 +410,7 @@ fn jobs(machine: &Machine) -> String {
 }
 
 /// Follows the number of records in a backup.
-fn stored_records(machine: &Machine) -> String {
+pub(crate) fn stored_records(machine: &Machine) -> String {
     if !machine.has_store() {
         return String::new();
     }
@@ -446,415 +474,4 @@ fn show(file: &Path, backup: &Backup) -> CommandResult {
     show_document(file.display(), document, || {
         print_fields(&[head, contents(&backup.machine)].concat())
     })
-}
-
-/// When the file was written, in ms since 1970.
-fn modified_ms(file: &Path) -> u64 {
-    let written = std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
-    written
-        .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok())
-        .map_or(0, |since_epoch| since_epoch.as_millis() as u64)
-}
-
-// ---- `tenure restore` ----
-
-#[derive(Debug, clap::Args)]
-#[command(
-    group(clap::ArgGroup::new("fate").required(true).args(["replace", "clone"])),
-    override_usage = "tenure restore [OPTIONS] --data-dir DIR --name NAME --replace BACKUP\n       \
-        tenure restore [OPTIONS] --data-dir DIR --name NAME --clone BACKUP"
-)]
-pub(crate) struct RestoreArgs {
-    /// Directory or s3:// URL of `tenure backup run`, or a file from `tenure backup save`; `-` is
-    /// standard input
-    #[arg(value_name = "BACKUP")]
-    file: PathBuf,
-    /// Stop at this time or revision of a continuous backup [default: its last write]
-    #[arg(long, value_name = "TIME|REVISION", value_parser = continuous::parse_until)]
-    until: Option<Until>,
-    /// Do without damaged results. With --replace, also forget the later writes in the backup, and
-    /// those of another history, whose work can then run again
-    #[arg(long)]
-    accept_loss: bool,
-    #[command(flatten)]
-    source: SourceArgs,
-    #[command(flatten)]
-    member: NewMemberArgs,
-    /// Replace the old cluster, which must never run again: tokens stay comparable, and new ones
-    /// are higher
-    #[arg(long)]
-    replace: bool,
-    /// Make a copy beside the old cluster, with its own id and its own issuer of tokens
-    #[arg(long)]
-    clone: bool,
-    /// Accept writes once this many voters have started, unless --cluster lists them; 1 lets the
-    /// member run alone [default: as many as the backup had]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32))]
-    members: Option<u32>,
-    /// First revision, if the clock cannot be trusted; it must be above every earlier revision
-    /// [default: 2^20 for each second since 2020]
-    #[arg(long, value_name = "N")]
-    revision: Option<u64>,
-}
-
-/// The flags that describe the member whose data directory is created.
-#[derive(Debug, clap::Args)]
-pub(crate) struct NewMemberArgs {
-    /// Directory of the new member; it must be empty or not exist
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: PathBuf,
-    /// Name of the new member, the same as for `tenure serve`
-    #[arg(long)]
-    pub(crate) name: String,
-    /// Cluster token, the same as for `tenure serve`
-    #[arg(long, default_value = DEFAULT_TOKEN, value_name = "TEXT")]
-    pub(crate) cluster_token: String,
-}
-
-const DEFAULT_TOKEN: &str = "tenure-cluster";
-
-impl NewMemberArgs {
-    fn serve_command(&self) -> String {
-        let Self { data_dir, name, cluster_token } = self;
-        let token = match cluster_token.as_str() {
-            DEFAULT_TOKEN => String::new(),
-            token => format!(" --cluster-token {}", quoted(token)),
-        };
-        format!(
-            "tenure serve --name {} --data-dir {}{token}",
-            quoted(name),
-            quoted(&data_dir.display().to_string())
-        )
-    }
-
-    /// Prints the commands that start the member and grow its cluster.
-    pub(crate) fn print_next_steps(&self) {
-        out!("start it:     {}", self.serve_command());
-        out!("then grow it: tenure member add NAME --peer HOST:PORT");
-    }
-
-    /// Prints how to start a restored cluster of `voters`. `old_members` has the peer address of
-    /// each voter in the backup, by name.
-    fn print_restored_steps(&self, voters: u32, old_members: &BTreeMap<String, String>) {
-        // A copy that has once run alone ignores the list, so only one of the two ways is offered.
-        if voters > 1
-            && old_members.len() == voters as usize
-            && old_members.contains_key(&self.name)
-        {
-            let list: Vec<String> =
-                old_members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
-            out!(
-                "now start all members with their usual commands. The others may be restored too, \
-                 or empty"
-            );
-            out!(
-                "each needs the same secret and list instead of --join, such as --cluster {}",
-                quoted(&list.join(","))
-            );
-            out!(
-                "`tenure etcd`, `tenure zookeeper` and `consul agent` need only their usual \
-                 settings"
-            );
-            return;
-        }
-
-        if voters > 1 {
-            out!(
-                "start all members with one --cluster that lists this name, the others restored or \
-                 empty"
-            );
-            out!(
-                "or, without any --cluster, start only this copy. It accepts writes once there are \
-                 {voters} voters:"
-            );
-        }
-        self.print_next_steps();
-        out!(
-            "add the old members' flags for ports, TLS and limits, but neither --cluster nor --join"
-        );
-    }
-}
-
-/// The state in a file from `etcdctl snapshot save`, or `None` for any other file.
-fn read_of_etcd(path: &Path) -> Result<Option<Machine>, Failure> {
-    // A pipe can be read only once.
-    let Some(Ok(mut file)) = path.is_file().then(|| std::fs::File::open(path)) else {
-        return Ok(None);
-    };
-    if import::check(&mut file, path).is_err() {
-        return Ok(None);
-    }
-    let damaged = |error: import::ImportError| Failure::new(exit::DAMAGED, error.to_string());
-    let mut state = import::read(file, path, false).map_err(damaged)?;
-    state.finalize();
-    state.into_machine().map(Some).map_err(damaged)
-}
-
-/// Reads the state to restore, and notes in `config` how far its cluster is known to have come.
-async fn read_source(
-    args: &RestoreArgs,
-    config: &mut RestoreConfig,
-) -> Result<(Machine, Option<RecordSource>), Failure> {
-    if let Some(url) = args.file.to_str().filter(|location| continuous::is_store(location)) {
-        // Check the directory first, because replaying a continuous backup may take long.
-        backup::check_empty(&config.data_dir).map_err(restore_failure)?;
-        let intent = Intent {
-            until: args.until.unwrap_or(Until::End),
-            replaces: args.replace,
-            accepts_loss: args.accept_loss,
-        };
-        let restorable = continuous::read(url, &args.source, intent, &config.data_dir).await?;
-        config.newest_ms = restorable.newest_ms;
-        config.newest_revision = restorable.newest_revision;
-        let (records, lost) = restorable.state.records()?;
-        warn_of_lost_results(lost);
-        return Ok((restorable.state.machine, Some(records)));
-    }
-
-    // The source is a single file, in Tenure's format or in etcd's.
-    if args.until.is_some() {
-        return Err(Failure::usage("--until needs a continuous backup: a file has only one state"));
-    }
-    let Some(machine) = read_of_etcd(&args.file)? else {
-        let mut open = read(&args.file)?;
-        open.backup.machine.mark_restore_point(Vec::new());
-        if args.replace {
-            warn_of_continuous_backups(&open.backup.machine);
-        }
-        return Ok((open.backup.machine, Some(open.records)));
-    };
-    err!(
-        "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the \
-         cluster gets new ids"
-    );
-    config.newest_ms = modified_ms(&args.file);
-    Ok((machine, None))
-}
-
-/// Runs `tenure restore`: creates a member's data directory from a backup, and explains what was
-/// lost and what to do next.
-pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
-    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
-    let chart = ChartRestore::of(data_dir);
-    if chart.as_ref().is_some_and(ChartRestore::is_done) {
-        out!("this volume was already restored, by the pod before this one");
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let mut config = RestoreConfig {
-        newest_ms: 0,
-        newest_revision: 0,
-        data_dir: data_dir.clone(),
-        name: name.clone(),
-        cluster_token: cluster_token.clone(),
-        clone: args.clone,
-        revision: args.revision,
-        voters: 1,
-    };
-    let (machine, records) = read_source(&args, &mut config).await?;
-    config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
-    warn_of_orphaned_services(&machine, name);
-
-    // The restore consumes the state, so take what the summary needs first.
-    let record_count = machine.record_count();
-    let stored = stored_records(&machine);
-    let jobs = jobs(&machine);
-    // A clone must not be given the addresses of the original.
-    let old_voters =
-        machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);
-    let old_voters =
-        old_voters.map(|member| (member.name.to_string(), member.peer.to_string())).collect();
-
-    let restored = backup::restore(machine, records, &config).map_err(restore_failure)?;
-    if let Some(chart) = &chart {
-        chart.mark_done()?;
-    }
-
-    let RestoredMember { member, cluster, revision, backup_revision, .. } = restored;
-    let file = args.file.display();
-    let directory = data_dir.display();
-    let issuer = hex::encode(restored.issuer);
-    let document = json!({
-        "file": file.to_string(),
-        "data_dir": directory.to_string(),
-        "name": name,
-        "backup_revision": backup_revision.0.to_string(),
-        "revision": revision.0.to_string(),
-        "member_id": member.0.to_string(),
-        "cluster_id": cluster.to_string(),
-        "issuer_id": issuer,
-        "records": record_count.to_string(),
-        "lost_from": restored.lost_from_ms.map(format_timestamp),
-        "lost_until": format_timestamp(restored.lost_until_ms),
-        "sessions_ended": restored.sessions_ended.to_string(),
-    });
-    show_document(name, document, || {
-        out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
-        out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
-        out!("idempotency records: {record_count}{stored}; jobs: {jobs}");
-        if chart.is_some() {
-            print_losses(&args, &restored);
-            print_chart_steps(&args, !stored.is_empty());
-            return;
-        }
-
-        if !stored.is_empty() {
-            print_record_store_steps(&args);
-        }
-        print_losses(&args, &restored);
-        args.member.print_restored_steps(config.voters, &old_voters);
-        print_secret_steps(&args);
-    })
-}
-
-/// A restore that the Helm chart runs, in an init container. Kubernetes runs that again whenever it
-/// replaces the pod, and a refusal would then keep the restored member from starting.
-struct ChartRestore<'a> {
-    data_dir: &'a Path,
-    /// The Helm revision that has asked for the restore.
-    revision: String,
-}
-
-impl<'a> ChartRestore<'a> {
-    fn of(data_dir: &'a Path) -> Option<Self> {
-        Some(Self { data_dir, revision: std::env::var("TENURE_CHART").ok()? })
-    }
-
-    fn marker(&self) -> PathBuf {
-        self.data_dir.with_extension("restored")
-    }
-
-    fn is_done(&self) -> bool {
-        let is_marked = std::fs::read_to_string(self.marker()).is_ok_and(|it| it == self.revision);
-        is_marked && backup::check_empty(self.data_dir).is_err()
-    }
-
-    fn mark_done(&self) -> std::io::Result<()> {
-        std::fs::write(self.marker(), &self.revision)
-    }
-}
-
-/// Prints how to continue in the Helm chart. `has_store` says that the backup has a record store.
-fn print_chart_steps(args: &RestoreArgs, has_store: bool) {
-    if args.clone {
-        out!(
-            "this is a clone. To replace the cluster instead, delete its volume, and restore again"
-        );
-        if has_store {
-            out!("it is detached from the record store, so those old keys are new to it");
-        }
-        return;
-    }
-
-    out!(
-        "now clear the value `restore`, and set `replicas` to the number of members. The others \
-         receive this member's data"
-    );
-    if has_store {
-        out!("then run `tenure store claim`, which shuts the old cluster out of the record store");
-    }
-}
-
-fn warn_of_continuous_backups(machine: &Machine) {
-    let (time, _) = machine.wall();
-    for backup in machine.backups() {
-        err!(
-            "warning: this cluster has a continuous backup. If `tenure backup list {}` ends after \
-             {}, restore that instead",
-            quoted(&backup.location),
-            continuous::exact_time(time.0)
-        );
-    }
-}
-
-/// Warns of Consul services at members other than `name`, the only member after the restore.
-fn warn_of_orphaned_services(machine: &Machine, name: &str) {
-    for member in machine.members().filter(|member| member.is_live()) {
-        let member = member.name.to_string();
-        let has_services = || {
-            machine
-                .on_node::<CatalogService>(&member)
-                .any(|service| &*service.spec.id != MEMBERS_SERVICE)
-        };
-        if member != name && has_services() {
-            err!(
-                "warning: Consul services are registered at member `{member}`: they stay critical \
-                 until a member has that name"
-            );
-        }
-    }
-}
-
-fn print_record_store_steps(args: &RestoreArgs) {
-    if args.replace {
-        out!(
-            "start it with --record-store, and run `tenure store claim`. That shuts the old \
-             cluster out, so a drill must use a copy of the database"
-        );
-    } else {
-        out!(
-            "the clone is detached from the record store, so those old keys are new to it: \
-             start it without --record-store"
-        );
-    }
-}
-
-/// Prints which changes a restored member lacks, and what that means for clients.
-fn print_losses(args: &RestoreArgs, restored: &RestoredMember) {
-    let lost_from = restored.lost_from_ms.map(format_timestamp);
-    let lost_from = lost_from.as_deref().unwrap_or("the backup");
-    let lost_until = format_timestamp(restored.lost_until_ms);
-
-    if args.replace {
-        out!("lost: every change after {lost_from}, until now ({lost_until})");
-        out!(
-            "work from that period can run again: jobs, scheduled ticks, and requests with an \
-             idempotency key"
-        );
-        out!(
-            "for a day, clients and gates ask `settle` first. Without one, check providers \
-             without keys for that period"
-        );
-    } else {
-        out!("this copy lacks every change after {lost_from}: connect no workers or gates to it");
-    }
-    out!(
-        "all sessions and leases have ended ({} in the backup): a client learns that at its \
-         first contact, and until then only fencing protects its locks",
-        restored.sessions_ended
-    );
-}
-
-fn print_secret_steps(args: &RestoreArgs) {
-    out!(
-        "without the old secret, it has a new certificate authority: all clients need the new \
-         `tenure certs ca`, and those with certificates need new ones (tenure certs client \
-         NAME)"
-    );
-    if args.replace {
-        out!(
-            "to keep the old ones, keep --cluster-secret-file, or add --cluster-secret-file \
-             DIR/cluster-secret, where DIR is the data directory of any old member"
-        );
-        out!(
-            "with that secret and an old peer address, a new cluster that serves retires the \
-             old members that reach it. Make sure that no other old member starts again: both \
-             clusters would run the same work"
-        );
-    }
-}
-
-fn restore_failure(error: RestoreError) -> Failure {
-    match &error {
-        RestoreError::Backup(error) => backup_failure(error),
-        RestoreError::ClockBehind(_) | RestoreError::ClockTooLow { .. } => {
-            Failure::new(exit::CONFLICT, error.to_string()).hint(
-                "with a revision that is too low, tokens would be issued twice: when in \
-                 doubt, correct the clock",
-            )
-        }
-        RestoreError::Directory(_) | RestoreError::Random(_) => {
-            Failure::new(exit::FAILURE, error.to_string())
-        }
-    }
 }

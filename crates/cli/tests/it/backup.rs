@@ -86,9 +86,12 @@ fn restoring_a_backup_twice_repeats_no_token() {
     given.extend((0..50).map(|i| acquire(&old, &format!("l{i}"))));
     old.kill();
     for round in 0..2 {
-        let mut new = restored(&file, &["--replace"]);
+        let mut new = restored(&file, &["--replace", "--no-hold"]);
         assert_eq!((&status(&new)["issuer_id"], &status(&new)["cluster_id"]), (&issuer, &cluster));
         assert_eq!(ok(&new.address, &["get", "a"]), "1");
+        let hint = tenure(&new.address, &["lock", "release", "held"]).err;
+        assert!(hint.contains(&format!("lock release --token {token} held")), "{hint}");
+        ok(&new.address, &["lock", "release", "--token", &token.to_string(), "held"]);
         assert!(Some(&acquire(&new, "held")) > given.last(), "the lock of the backup is free");
         assert_eq!(
             tenure(&new.address, &["watch", "a", "--revision", "2"]).code,
@@ -112,7 +115,7 @@ fn restoring_a_backup_twice_repeats_no_token() {
     assert_ne!(status(&clone)["issuer_id"], issuer);
     assert_ne!(status(&clone)["cluster_id"], cluster);
     assert_eq!(ok(&clone.address, &["get", "a"]), "1");
-    let named = restored(&file, &["--replace", "--revision", "4503599627370496"]);
+    let named = restored(&file, &["--replace", "--no-hold", "--revision", "4503599627370496"]);
     assert_eq!(acquire(&named, "l"), 4_503_599_627_370_498);
 }
 
@@ -159,7 +162,7 @@ fn a_restore_in_the_chart_gives_neither_flags_nor_advice_on_certificates() {
     let (_, text) = restore_in_chart(&server, &file, "1");
 
     assert!(text.contains("can run again") && text.contains("clear the value `restore`"), "{text}");
-    assert!(!text.contains(" --") && !text.contains("certificate"), "{text}");
+    assert!(!text.contains(" --cluster") && !text.contains("certificate"), "{text}");
 }
 
 #[test]
@@ -537,7 +540,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     old.kill();
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    assert_eq!(restore(&file, &data, &["--replace"]).code, 0);
+    assert_eq!(restore(&file, &data, &["--replace", "--no-hold"]).code, 0);
     let peer = crate::common::free_address();
     let mut first =
         Server::start_in(directory, data, &["--name", "r", "--peer-listen", &peer, STABLE_LEADER]);
@@ -569,7 +572,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     assert!(refused.code == 69 && refused.err.contains("--stale"), "{}", refused.err);
     ok(&second.address, &["snapshot", "save", file, "--format=etcd", "--stale"]);
     ok(&second.address, &["snapshot", "save", file, "--stale"]);
-    let third = restored(&saved, &["--replace", "--members=1"]);
+    let third = restored(&saved, &["--replace", "--no-hold", "--members=1"]);
     assert_eq!(ok(&third.address, &["get", "b"]), "2");
     assert!(acquire(&third, "m") > newest);
 }
@@ -637,7 +640,7 @@ fn a_backup_in_the_format_of_etcd_is_restored_like_any_other() {
         .to_string();
     let file = file.with_extension("db");
     ok(&old.address, &["snapshot", "save", file.to_str().unwrap(), "--format", "etcd"]);
-    let new = restored(&file, &["--replace"]);
+    let new = restored(&file, &["--replace", "--no-hold"]);
     assert_eq!(ok(&new.address, &["get", "a"]), "1");
     assert_eq!(post(&new, "/v3/lease/timetolive", &lease)["TTL"], "-1");
     assert!(acquire(&new, "l") > token + 1_000_000);
@@ -647,7 +650,7 @@ fn a_backup_in_the_format_of_etcd_is_restored_like_any_other() {
 fn a_copy_that_lacks_members_writes_only_when_told_to_run_alone() {
     let (mut new, file, _) = saved();
     new.data.set_file_name("restored");
-    assert_eq!(restore(&file, &new.data, &["--replace", "--members", "3"]).code, 0);
+    assert_eq!(restore(&file, &new.data, &["--replace", "--no-hold", "--members", "3"]).code, 0);
     for _ in 0..2 {
         new.kill();
         new.spawn_again(&["--name", "r"]);

@@ -138,7 +138,7 @@ fn run_all(path: &str, examples: &[String]) {
     let addresses = ["127.0.0.1:2379", "10.0.0.1:2379", "127.0.0.1:8000"];
     replacements
         .extend(addresses.map(|address| (address.to_owned(), shell.server.address.clone())));
-    replacements.push(("./tenure-data".to_owned(), shell.server.data.display().to_string()));
+    replacements.push(("/var/lib/tenure".to_owned(), shell.server.data.display().to_string()));
     for (_, script) in
         SETUP.iter().filter(|(paths, _)| paths.split(", ").any(|other| other == path))
     {
@@ -225,6 +225,7 @@ impl Shell {
             ("TENURE_GATE_LISTEN", &self.gate),
         ]);
         bash.env("TENURE_CONTEXTS", here.join("contexts.toml")).env("TMPDIR", here);
+        bash.env("XDG_DATA_HOME", here);
         if script.contains(" serve") {
             bash.env("TENURE_LISTEN", "127.0.0.1:0").env("TENURE_PEER_LISTEN", free_address());
         }

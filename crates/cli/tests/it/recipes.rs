@@ -281,6 +281,12 @@ failures
     ["n0", "n1", "n4"].into_iter().for_each(|name| operator.destroy(name));
     operator.run("rm -r /var/lib/tenure n?-data");
     operator.follow("operating/restore.md", "## Begin with one member", 0..2);
+    operator.follow("operating/restore.md", "## Compare, and resume", 1..2);
+    // If the backup shows the lock as held, it would wait for its TTL of ten minutes.
+    operator.run(
+        "token=$(tenure lock release billing/run 2>&1 | grep -o -e '--token [0-9]*'); \
+         [ -z \"$token\" ] || tenure lock release $token billing/run",
+    );
     operator.await_work();
 }
 

@@ -19,10 +19,14 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
         ("postgresql+asyncpg", "ssl=require", "sslmode=verify-full"),
         ("postgres", "ssl=true", "sslmode=verify-full"),
         ("postgres", "SSLMODE=require", "sslmode=verify-full"),
-        ("postgres", "sslmode=require&channel_binding=require", "sslmode=verify-full"),
+        ("postgres", "sslmode=require&channel_binding=require", "disable or prefer"),
         ("postgres", "sslmode=require&sslrootcert=ca.crt", "checks no certificate"),
         ("postgres", "sslmode=verify-ca&sslrootcert=ca.crt", "any public certificate"),
-        ("postgres", "target_session_attrs=read-write", "remove it"),
+        ("postgres", "target_session_attrs=standby", "remove it"),
+        ("postgres", "keepalives_idle=30", "remove it"),
+        ("postgres", "connect_timeout=5s", "whole number of seconds"),
+        ("postgres", "host=a,b&sslmode=require", "only one"),
+        ("postgres", "sslmode=require&sslrootcert=system", "checks no certificate"),
         ("postgres", "user=a#&sslmode=require", "%23"),
         ("postgres", "user=a?sslmode=require", "join parameters with `&`"),
         ("mysql+pymysql", "ssl_verify_cert=true", "ssl-mode=verify_identity"),
@@ -44,6 +48,20 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
 }
 
 #[test]
+fn a_database_on_another_machine_needs_a_mode_of_tls() {
+    for (url, advice) in [
+        ("postgres://shop@db.invalid/shop", "`?sslmode=verify-full`"),
+        ("postgres://shop@localhost/shop?host=db.invalid", "`?sslmode=verify-full`"),
+        ("postgres://shop@localhost/shop?hostaddr=192.0.2.1", "`?sslmode=verify-full`"),
+        ("mysql://shop@[2001:db8::1]/shop", "`?ssl-mode=verify_identity`"),
+    ] {
+        let refusal = tenure("127.0.0.1:1", &["relay", "--database", url]);
+
+        assert!(refusal.code == 64 && refusal.err.contains(advice), "{url}: {refusal:?}");
+    }
+}
+
+#[test]
 fn a_parameter_without_its_question_mark_is_refused() {
     let url = "postgres://shop:c2VjcmV0==@127.0.0.1:1/shop&sslmode=require";
 
@@ -58,7 +76,7 @@ fn a_variable_that_the_driver_would_ignore_is_refused() {
         ("PGSSLMODE", "required"),
         ("PGREQUIRESSL", "1"),
         ("PGCHANNELBINDING", "require"),
-        ("PGSSLROOTCERT", "system"),
+        ("PGSSLROOTCERT", "ca.crt"),
     ];
 
     for (name, value) in variables {

@@ -148,7 +148,7 @@ fn the_first_of_three_members_is_ready_without_the_others() {
     let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
     let mut first = Command::new(TENURE);
     first.args(["serve", "--listen", &listen, "--peer-listen", &peers[0], "--cluster", &cluster]);
-    first.current_dir(directory.path()).env("NOTIFY_SOCKET", &path);
+    first.arg("--data-dir").arg(directory.path().join("data")).env("NOTIFY_SOCKET", &path);
     let mut first = Server::spawn_command(&mut first, directory, &listen);
     assert_eq!(next_state(), "READY=1");
     TcpStream::connect(&listen).unwrap();

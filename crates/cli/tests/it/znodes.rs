@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use serde_json::{Value, json};
 
 use crate::common::{CommandOutput, LIMIT, Server, json, ok, tenure, wait_for};
+use crate::supervise::{Process, tenure_at};
 
 const EPHEMERAL: i32 = 1;
 const SEQUENTIAL: i32 = 2;
@@ -329,4 +330,41 @@ fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
     );
     assert_eq!(ask("ops", "nodes:delete", forced).code, 0);
     denied(ask("ops", "nodes:get", json!({"path": "/app/locked"})), "does not exist");
+}
+
+#[test]
+fn only_the_members_own_user_backs_up_protected_znodes_without_access_control() {
+    let mut server = Server::start(&["--zookeeper=127.0.0.1:0"]);
+    let mut client =
+        ZooKeeperClient::connect(&server.logged_address("clients of ZooKeeper connect to "));
+    let path = |name: &str| server.directory.path().join(name).display().to_string();
+    let (file, data, own, foreign) = (path("file"), path("data"), path("own"), path("foreign"));
+    let follow = |location: &str, flags: &[&str]| {
+        let mut command = tenure_at(&server.address);
+        let backup = Process::start(command.args(["backup", "run", location]).args(flags));
+        backup.await_stderr("is verified");
+        backup
+    };
+    client.create_all(&["/open"], b"public", OPEN, 0);
+    let stranger = follow(&foreign, &[]);
+    let owner = follow(&own, &["--data-dir", &data]);
+
+    client.create_all(&["/secret"], b"hidden", SECRET, 0);
+
+    stranger.await_stderr("ACLs protect");
+    let refusal = tenure(&server.address, &["backup", "save", &file]);
+    assert!(refusal.code != 0 && refusal.err.contains("--data-dir DIR"), "{refusal:?}");
+    let saved = json(&server.address, &["backup", "save", &file, "--data-dir", &data]);
+    let znodes =
+        |location: &str| json("127.0.0.1:1", &["backup", "verify", location])["znodes"].clone();
+    assert_ne!(znodes(&foreign), saved["znodes"]);
+
+    // The member has a new token after a restart.
+    server.kill();
+    server.start_again(&["--zookeeper=127.0.0.1:0"]);
+    ok(&server.address, &["put", "after", "restart"]);
+    wait_for("the owner's backup", || {
+        json("127.0.0.1:1", &["backup", "verify", &own])["keys"] == "1"
+    });
+    assert_eq!(znodes(&own), saved["znodes"], "{}", owner.stderr());
 }

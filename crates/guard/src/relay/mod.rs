@@ -26,6 +26,7 @@
 //!   forgotten, the row becomes a second job.
 //! - A copy of the database is not detected if it reaches the cluster of the original.
 
+mod certificate;
 mod row;
 mod table;
 
@@ -37,7 +38,7 @@ use tenure_client::{Client, Code, Error as ClientError, v1};
 use tokio::sync::watch;
 
 use self::row::DueRow;
-use self::table::{DatabaseTime, PAGE_ROWS, Table};
+use self::table::{CONNECT_TIMEOUT, DatabaseTime, PAGE_ROWS, Table};
 use crate::dialect::Dialect;
 use crate::{Pack, tx};
 
@@ -105,6 +106,14 @@ pub enum Error {
          if it is off"
     )]
     PasswordNeedsTls,
+    /// TLS cannot use the database's certificate.
+    #[error("the database's certificate is refused: {remedy} ({reason})")]
+    Certificate {
+        /// The driver's error.
+        reason: String,
+        /// What is wrong with the certificate, and what to do.
+        remedy: &'static str,
+    },
     /// Tenure could not be reached, or has refused the relay.
     #[error("Tenure: {0}")]
     Service(#[from] ClientError),
@@ -204,7 +213,7 @@ impl<DB: Dialect> Relay<DB> {
         let status = Status { problem, backlog: Backlog::default(), sent_rows: 0 };
 
         Self {
-            table: Table::new(address),
+            table: Table::new(address, CONNECT_TIMEOUT),
             client,
             allowed_destination: None,
             stalls: BTreeMap::new(),
@@ -224,6 +233,13 @@ impl<DB: Dialect> Relay<DB> {
     #[must_use]
     pub fn allow(mut self, destination: Option<String>) -> Self {
         self.allowed_destination = destination;
+        self
+    }
+
+    /// Sets how long a connection to the database may take: by default 5 s, and at most 60 s.
+    #[must_use]
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.table.reconnect_within(timeout);
         self
     }
 

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use sqlx::Pool;
 use sqlx::pool::PoolOptions;
 
+use super::certificate::certificate_problem;
 use super::row::DueRow;
 use super::{Backlog, Error};
 use crate::Pack;
@@ -21,7 +22,8 @@ use crate::tx;
 
 /// The number of rows in a page. The statements `due_keys` have the same limit.
 pub(super) const PAGE_ROWS: usize = 100;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest reason in the column `refused`.
 const REASON_CHARS_MAX: usize = 1_000;
@@ -94,11 +96,12 @@ const POSTGRES: Statements = Statements {
 };
 
 // A statement that locks would also wait for the new rows of open transactions, if it met them. So
-// each of these is forced to find its rows by a unique key.
+// each of these is forced to find its rows by a unique key. `sql_safe_updates` is meant for
+// people at a prompt, and would refuse some of them.
 const MYSQL: Statements = Statements {
     connect: Some(
         "set session transaction isolation level read committed;
-         set session innodb_lock_wait_timeout = 5, autocommit = 1",
+         set session innodb_lock_wait_timeout = 5, autocommit = 1, sql_safe_updates = 0",
     ),
     begin: None,
     now: "select cast(timestampdiff(microsecond, '1970-01-01', utc_timestamp(3)) div 1000 as char)",
@@ -204,8 +207,9 @@ impl<DB: Dialect> Table<DB> {
         Pack::Sqlite => SQLITE,
     };
 
-    pub(super) fn new(address: ConnectOptions<DB>) -> Self {
-        let options = PoolOptions::new().max_connections(2).acquire_timeout(CONNECT_TIMEOUT);
+    pub(super) fn new(address: ConnectOptions<DB>, connect_timeout: Duration) -> Self {
+        let connect_timeout = connect_timeout.min(CONNECT_TIMEOUT_MAX);
+        let options = PoolOptions::new().max_connections(2).acquire_timeout(connect_timeout);
         let options = options.after_connect(|connection, _| {
             Box::pin(async {
                 let Some(sql) = Self::STATEMENTS.connect else { return Ok(()) };
@@ -218,7 +222,15 @@ impl<DB: Dialect> Table<DB> {
 
     /// Gives up all connections. After a failover, they may hang, or lead to the old primary.
     pub(super) fn reconnect(&mut self) {
-        *self = Self::new((*self.pool.connect_options()).clone());
+        self.reconnect_within(self.connect_timeout());
+    }
+
+    pub(super) fn reconnect_within(&mut self, connect_timeout: Duration) {
+        *self = Self::new((*self.pool.connect_options()).clone(), connect_timeout);
+    }
+
+    fn connect_timeout(&self) -> Duration {
+        self.pool.options().get_acquire_timeout()
     }
 
     pub(super) async fn now(&self) -> Result<DatabaseTime, Error> {
@@ -265,8 +277,7 @@ impl<DB: Dialect> Table<DB> {
     /// Fails if the relay cannot delete or mark rows, because it lacks permission or the database
     /// is a replica. It would otherwise send each row again and again, until its key is forgotten.
     pub(super) async fn check_writable(&self) -> Result<(), Error> {
-        // The condition matches no row. It uses the primary key, because MySQL may refuse other
-        // conditions.
+        // The condition matches no row.
         self.run("delete from tenure_outbox where id = 0 and id = 1", &[]).await?;
         self.run("update tenure_outbox set refused = null where id = 0 and id = 1", &[]).await?;
         Ok(())
@@ -326,11 +337,15 @@ impl<DB: Dialect> Table<DB> {
     }
 
     async fn run(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<TextRow>, Error> {
-        match tokio::time::timeout(STATEMENT_TIMEOUT, self.run_and_commit(sql, values)).await {
+        let limit = STATEMENT_TIMEOUT.max(self.connect_timeout());
+        match tokio::time::timeout(limit, self.run_and_commit(sql, values)).await {
             Ok(Ok(rows)) => Ok(rows),
             Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => Err(Error::DatabaseTimeout),
             Ok(Err(error)) if needs_tls_for_password(&error) => Err(Error::PasswordNeedsTls),
-            Ok(Err(error)) => Err(tx::error::<DB>(error).into()),
+            Ok(Err(error)) => Err(match certificate_problem(&error) {
+                Some(remedy) => Error::Certificate { reason: error.to_string(), remedy },
+                None => tx::error::<DB>(error).into(),
+            }),
         }
     }
 

@@ -41,6 +41,7 @@ tests! {
     a_refused_login_ends_the_start_although_no_row_is_due: postgres mysql;
     an_idle_relay_does_not_bind_its_outbox: sqlite;
     a_relay_waits_for_a_free_connection_at_its_start: mysql;
+    a_relay_works_in_a_session_with_safe_updates: mysql;
     a_missing_namespace_refuses_no_row: sqlite;
     a_relay_in_another_namespace_sends_nothing: sqlite;
     a_relay_leaves_a_server_that_has_become_read_only: postgres;
@@ -588,6 +589,24 @@ async fn a_relay_waits_for_a_free_connection_at_its_start<DB: TestDialect>() {
         RelayProcess::with_flags(&["--database", &url, "--endpoints", &tenure.endpoint]);
 
     relay.await_line("still trying");
+}
+
+async fn a_relay_works_in_a_session_with_safe_updates<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let name = home.url.rsplit_once('/').unwrap().1;
+    let mut database = home.connect().await;
+    database.run(&format!("create user careful_{name}")).await;
+    database.run(&format!("grant all on {name}.* to careful_{name}")).await;
+    // Other tests share the server, so only this user gets the setting.
+    let setting = "set sql_safe_updates = (current_user() like 'careful%')";
+    database.run(&format!("set global init_connect = \"{setting}\"")).await;
+    post(&home, "first").await;
+
+    let url = home.url.replace("root@", &format!("careful_{name}@"));
+    let _relay = RelayProcess::with_flags(&["--database", &url, "--endpoints", &tenure.endpoint]);
+
+    await_empty_outbox(&home).await;
+    assert_eq!(mail(&tenure).await, ["first"]);
 }
 
 async fn a_refused_login_ends_the_start_although_no_row_is_due<DB: TestDialect>() {

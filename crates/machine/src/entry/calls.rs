@@ -28,7 +28,7 @@ macro_rules! list_of_changes {
         $then! {
             in_transactions {
                 CounterAdd(CounterAddRequest) = 1: write Counters name;
-                CounterSet(CounterSetRequest) = 2: write Counters name;
+                CounterSet(CounterSetRequest) = 2: itself;
                 CounterDelete(CounterDeleteRequest) = 3: write Counters name;
                 SequenceNext(SequenceNextRequest) = 4: write Counters name;
                 PoolCreate(PoolCreateRequest) = 10: write Pools name;
@@ -36,7 +36,7 @@ macro_rules! list_of_changes {
                 PoolRestock(PoolRestockRequest) = 12: write Pools name;
                 PoolReturn(PoolReturnRequest) = 13: write Pools name;
                 PoolDelete(PoolDeleteRequest) = 14: manage Pools name;
-                Reserve(ReserveRequest) = 15: write Pools pool;
+                Reserve(ReserveRequest) = 15: itself;
                 ReservationConfirm(ReservationConfirmRequest) = 16: write Pools pool;
                 ReservationCancel(ReservationCancelRequest) = 17: write Pools pool;
                 ReservationExtend(ReservationExtendRequest) = 18: write Pools pool;

@@ -609,7 +609,9 @@ pub struct ApplyOutput {
 impl Rejection {
     /// Whether the transaction may succeed once the cluster no longer holds new work back.
     pub(crate) fn is_held_back(&self) -> bool {
-        self.awaits_backups() || self.has_code(RuleErrorCode::RolledBack)
+        self.awaits_backups()
+            || self.has_code(RuleErrorCode::RolledBack)
+            || self.has_code(RuleErrorCode::AwaitingResume)
     }
 
     /// Whether the transaction has only come too soon after a start, and can be proposed again.

@@ -36,6 +36,8 @@ coded_enum! {
         RolledBack = 22,
         /// The cluster has just started, and only its backups can show that it has lost nothing.
         AwaitingBackups = 23,
+        /// The cluster was restored, and no operator has resumed it. Since cluster version 2.
+        AwaitingResume = 24,
     }
 }
 

@@ -74,6 +74,13 @@ coded_struct! {
 }
 
 impl Znode {
+    /// Whether the ACL keeps a client without an identity from reading the znode.
+    pub(crate) fn is_protected(&self) -> bool {
+        let lets_anyone_read =
+            |entry: &AclEntry| &*entry.scheme == "world" && entry.perms & perms::READ != 0;
+        !self.acl.is_empty() && !self.acl.iter().any(lets_anyone_read)
+    }
+
     /// Encodes the znode. Equal znodes have equal bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();

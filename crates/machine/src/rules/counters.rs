@@ -8,6 +8,8 @@
 //! revision of its last change. Revisions are never used again, so a compare cannot mistake a new
 //! counter for a deleted one of the same name.
 //!
+//! A restore sets counters back, so none changes until an operator resumes: see `recovery.rs`.
+//!
 //! # Sequences
 //!
 //! Each number is issued once. A sequence only moves forward and cannot be deleted. It may have
@@ -19,9 +21,11 @@ use tenure_wire::tenure::v1::{self, counter_expect::Fact};
 use crate::commit::Commit;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, check_name, ensure};
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::reads::reads_by_name;
-use crate::tables::schema::{Counter, ObjectKey, Sequence};
+use crate::tables::permissions::Verb;
+use crate::tables::schema::{Counter, Kind, ObjectKey, Sequence};
 
 /// The largest number that a sequence issues. It fits into the signed 64-bit integers of clients.
 pub const SEQUENCE_MAX: u64 = i64::MAX as u64;
@@ -36,6 +40,8 @@ impl Rule for v1::CounterAddRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::CounterAddReply, Rejection> {
+        commit.m.check_resumed()?;
+
         let (key, found) = counter(commit, &self.name);
         let value = found.map_or(0, |counter| counter.value);
         let delta = self.delta.unwrap_or(0);
@@ -62,7 +68,18 @@ impl Rule for v1::CounterAddRequest {
     }
 }
 
+impl CheckPermissions for v1::CounterSetRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        let verb = if self.repair { Verb::Manage } else { Verb::Write };
+        caller.may(Kind::Counters, verb, NameSet::One(self.name.as_bytes()))
+    }
+}
+
 impl Rule for v1::CounterSetRequest {
+    fn clear_version_2_fields(&mut self) {
+        self.repair = false;
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         ensure(self.value.is_some(), "value", "specify the new value")?;
@@ -70,6 +87,10 @@ impl Rule for v1::CounterSetRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::CounterSetReply, Rejection> {
+        if !self.repair {
+            commit.m.check_resumed()?;
+        }
+
         let (key, found) = expected(commit, &self.name, self.expect.as_ref())?;
         let counter = store(commit, &self.name, &key, found, self.value.unwrap_or(0));
         Ok(v1::CounterSetReply { counter: Some(counter), ..Default::default() })
@@ -85,6 +106,8 @@ impl Rule for v1::CounterDeleteRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::CounterDeleteReply, Rejection> {
+        commit.m.check_resumed()?;
+
         let (key, found) = expected(commit, &self.name, self.expect.as_ref())?;
         commit.remove_object(&key);
         Ok(v1::CounterDeleteReply { deleted: found.is_some(), ..Default::default() })

@@ -25,7 +25,7 @@ pub(crate) mod quota;
 pub(crate) mod reads;
 mod reasons;
 pub(crate) mod record_list;
-mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod registry;
 pub(crate) mod reservations;
 pub(crate) mod rollbacks;

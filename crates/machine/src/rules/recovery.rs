@@ -1,4 +1,4 @@
-//! Two precautions of a restored cluster.
+//! The precautions of a restored cluster.
 //!
 //! # Awaited voters
 //!
@@ -9,26 +9,58 @@
 //! A complete copy retires the old cluster. If that has served again meanwhile, it has newer
 //! writes, so the copy also waits for an operator who accepts their loss.
 //!
+//! # The hold
+//!
+//! Pools and counters have gone back, and the buyers of the lost period never retry. So new work
+//! and all changes of counters wait until an operator has compared them with the application's
+//! records, and resumes the cluster. Meanwhile, only calls that say `repair` take units or set a
+//! counter. `rollbacks.rs` says what new work is.
+//!
+//! # Locks
+//!
+//! A holder trusts its lock until its TTL ends, even if it has not reached the new cluster yet. So
+//! a lock that the backup shows as held is kept back for its holder's TTL. The backup lacks the
+//! grants of the lost period, so all other native locks wait for the default TTL.
+//!
 //! # The settle period
 //!
 //! The backup lacks the last attempts of the old cluster, so their keys look new. While their
-//! clients may still retry, every grant says that its work may have run.
+//! clients may still retry, every grant says that its work may have run. The period begins when
+//! the voters have started and the hold has ended.
+
+use std::ops::Bound;
 
 use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, sum_event};
 use crate::entry::command::MemberRole;
-use crate::entry::reply::Rejection;
-use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::entry::reply::{ApplyOutput, Rejection};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::state::Machine;
 use crate::tables::members::MEMBERS_MAX;
 use crate::tables::permissions::Verb;
-use crate::tables::schema::{Kind, Recovery};
+use crate::tables::schema::{Counter, Kind, ObjectKey, Pool, Recovery};
 use crate::types::*;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
+/// How long native locks wait after a restore: the default TTL of a session.
+pub const RESTORED_LOCK_WAIT_MS: u64 = 15_000;
+
+/// An object that an operator should check after a restore.
+pub struct NamedObject {
+    /// `None` for the default namespace.
+    pub namespace: Option<String>,
+    pub name: String,
+}
+
+/// What a state has that may be out of date after a restore, and that no retry corrects.
+pub struct RestoreChecklist {
+    pub pools: Vec<NamedObject>,
+    pub counters: Vec<NamedObject>,
+    pub held_locks: Vec<NamedObject>,
+}
 
 impl Machine {
     pub(crate) fn begin_recovery(&mut self) {
@@ -41,8 +73,82 @@ impl Machine {
     }
 
     pub(super) fn begin_settle_period(&mut self) {
+        if self.awaits_resume() {
+            self.restart_settle_period();
+        }
         self.recovery.began = self.stamp;
         self.recovery.settle_until = self.recovery.settle_until.max(self.stamp.plus(DAY_MS));
+    }
+
+    /// Begins the settle period again, with the same length.
+    fn restart_settle_period(&mut self) {
+        let period_ms = self.settle_period_ms();
+        self.recovery.began = self.stamp;
+        self.recovery.settle_until = self.stamp.plus(period_ms);
+    }
+
+    fn settle_period_ms(&self) -> u64 {
+        self.recovery.settle_until.0.saturating_sub(self.recovery.began.0)
+    }
+
+    /// Holds new work back in a state that was just restored. That is a rule of cluster version 2,
+    /// so it raises an older version.
+    pub fn await_resume(&mut self) {
+        self.cluster_version = self.cluster_version.max(2);
+        self.recovery.awaits_resume = true;
+        self.recovery.locks_wait_until = Some(self.stamp.plus(RESTORED_LOCK_WAIT_MS));
+    }
+
+    /// Whether this restored cluster holds new work back until an operator resumes it.
+    pub fn awaits_resume(&self) -> bool {
+        self.recovery.awaits_resume
+    }
+
+    /// Refuses a call while [`Self::awaits_resume`].
+    pub(super) fn check_resumed(&self) -> Result<(), RuleError> {
+        if !self.awaits_resume() {
+            return Ok(());
+        }
+
+        let reason = "the cluster was restored from a backup, so new work and changes of counters \
+            wait until an operator runs `tenure backup resume`: see `tenure status`";
+        Err(RuleError::new(RuleErrorCode::AwaitingResume, reason))
+    }
+
+    /// Whether no native lock is granted at present.
+    pub(crate) fn holds_locks(&self) -> bool {
+        self.holds_work() || self.recovery.locks_wait_until.is_some()
+    }
+
+    /// Grants the locks that have waited since the restore, if their time is over.
+    pub(crate) fn end_due_lock_wait(&mut self, out: &mut ApplyOutput) {
+        if self.recovery.locks_wait_until.take_if(|until| *until <= self.stamp).is_some() {
+            self.serve_held_waiters(out);
+        }
+    }
+
+    /// Lists the pools, the counters and the held native locks of all namespaces.
+    pub fn restore_checklist(&self) -> RestoreChecklist {
+        let mut checklist =
+            RestoreChecklist { pools: Vec::new(), counters: Vec::new(), held_locks: Vec::new() };
+        let others = self.namespaces().iter().map(|(id, (name, _))| (Some(name.to_string()), *id));
+
+        for (namespace, id) in std::iter::once((None, NamespaceId::DEFAULT)).chain(others) {
+            let named = |key: &ObjectKey| NamedObject {
+                namespace: namespace.clone(),
+                name: text(key.name()),
+            };
+            let pools = self.objects.list::<Pool>(id, b"", Bound::Unbounded);
+            let counters = self.objects.list::<Counter>(id, b"", Bound::Unbounded);
+            let locks = self.locks.list(id, b"", Bound::Unbounded);
+            let is_held =
+                |key: &&ObjectKey| self.locks.get(key).is_some_and(|it| it.holder().is_some());
+
+            checklist.pools.extend(pools.map(|(key, _)| named(key)));
+            checklist.counters.extend(counters.map(|(key, _)| named(key)));
+            checklist.held_locks.extend(locks.filter(is_held).map(named));
+        }
+        checklist
     }
 
     /// The time of the last entry of the backup from which this state was restored.
@@ -103,11 +209,8 @@ impl Machine {
         }
 
         // Old members are only retired from now on, so they may have granted work until now.
-        let recovery = &mut self.recovery;
-        let period_ms = recovery.settle_until.0.saturating_sub(recovery.began.0);
-        recovery.began = self.stamp;
-        recovery.settle_until = self.stamp.plus(period_ms);
-        recovery.awaited_voters = 0;
+        self.restart_settle_period();
+        self.recovery.awaited_voters = 0;
     }
 
     /// A voter and its replacement count as one.
@@ -123,6 +226,9 @@ impl Machine {
 
     /// The rest of the settle period, in milliseconds of log time.
     pub fn settle_remaining_ms(&self) -> u64 {
+        if self.awaits_resume() {
+            return self.settle_period_ms();
+        }
         self.recovery.settle_until.0.saturating_sub(self.stamp.0)
     }
 
@@ -146,6 +252,10 @@ impl CheckPermissions for v1::RestoreConfigureRequest {
 impl Rule for v1::RestoreConfigureRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn clear_version_2_fields(&mut self) {
+        self.resume = false;
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         let is_short = self.settle_remaining_ms() <= 366 * DAY_MS;
         ensure(is_short, "settle_remaining_ms", "the settle period can last at most 366 days")?;
@@ -154,9 +264,10 @@ impl Rule for v1::RestoreConfigureRequest {
         ensure(is_cluster, "voters", "a cluster has 1 to 32 voters")
     }
 
-    /// Lets an operator change the two precautions of a restored cluster:
+    /// Lets an operator change the precautions of a restored cluster:
     ///
     /// - It is a *waiting copy*, and accepts no writes, until enough voters have started.
+    /// - It holds new work back until it is resumed.
     /// - During the *settle period* that follows, grants warn that their work may have run before.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RestoreConfigureReply, Rejection> {
         // The change could not be undone if a later operation were rejected.
@@ -176,8 +287,8 @@ impl Rule for v1::RestoreConfigureRequest {
 
         if let Some(ms) = self.settle_remaining_ms.filter(|_| has_period) {
             // While the cluster waits, the period has not begun.
-            let from =
-                if machine.is_waiting_copy() { machine.recovery.began } else { machine.stamp };
+            let is_waiting = machine.is_waiting_copy() || machine.awaits_resume();
+            let from = if is_waiting { machine.recovery.began } else { machine.stamp };
             machine.recovery.settle_until = from.plus(ms);
         }
 
@@ -189,8 +300,17 @@ impl Rule for v1::RestoreConfigureRequest {
             machine.count_awaited_voters();
         }
 
+        // `watching_hold` serves the callers that have waited.
+        let resumed = self.resume && machine.awaits_resume();
+        if resumed {
+            machine.restart_settle_period();
+            machine.recovery.awaits_resume = false;
+            machine.sums.event([sum_event::RESTORED, machine.stamp.0, 0]);
+        }
+
         let Recovery { settle_until, awaited_voters, .. } = machine.recovery;
         machine.sums.event([sum_event::RESTORED, settle_until.0, awaited_voters.into()]);
-        Ok(v1::RestoreConfigureReply { missing_voters: machine.missing_voters(), header: None })
+        let missing_voters = machine.missing_voters();
+        Ok(v1::RestoreConfigureReply { missing_voters, resumed, header: None })
     }
 }

@@ -41,12 +41,14 @@ use crate::entry::reply::Rejection;
 use crate::entry::request_id::{RequestId, request_id, session_id};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_name, ensure, text};
 use crate::entry::wait::{CanWait, Wait};
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit, start_after};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::work_keys::{WorkEnd, check_key};
 use crate::state::Machine;
 use crate::tables::locks::OwnerKey;
+use crate::tables::permissions::Verb;
 use crate::tables::schema::{
     Hold, HoldState, Kind, ObjectKey, Pool, Stored, WorkKey, hold_name, hold_number, pool_of,
 };
@@ -238,7 +240,18 @@ impl Rule for v1::PoolDeleteRequest {
 
 // ---- Holds ----
 
+impl CheckPermissions for v1::ReserveRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        let verb = if self.repair { Verb::Manage } else { Verb::Write };
+        caller.may(Kind::Pools, verb, NameSet::One(self.pool.as_bytes()))
+    }
+}
+
 impl Rule for v1::ReserveRequest {
+    fn clear_version_2_fields(&mut self) {
+        self.repair = false;
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_pool("pool", &self.pool)?;
         check_quantity(self.quantity)?;
@@ -258,6 +271,7 @@ impl Rule for v1::ReserveRequest {
             "confirm",
             "`confirm` cannot be combined with a wait or a session",
         )?;
+        ensure(self.confirm || !self.repair, "repair", "a repair takes its units with `confirm`")?;
         let can_end = self.session != 0 || self.waits() != Wait::Forever;
         ensure(can_end, "forever", "`forever` needs a session, whose end also ends the wait")
     }
@@ -287,7 +301,11 @@ impl Rule for v1::ReserveRequest {
 
     /// Takes units from the pool if they are available, and otherwise waits or refuses.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReserveReply, Rejection> {
-        commit.m.check_new_work()?;
+        if self.repair {
+            commit.m.check_not_rolled_back()?;
+        } else {
+            commit.m.check_new_work()?;
+        }
 
         let (key, mut pool) = commit.pool(&self.pool)?;
         let work_key = WorkKey::of_reservation(self);

@@ -14,10 +14,14 @@
 //! and goes back before any client has connected. So the state also identifies its *last write*:
 //! the newest entry with more than the members' own housekeeping.
 //!
+//! A cluster that was founded at the endpoints of a lost one has forgotten everything. A backup that
+//! has followed the lost cluster reports that as a fork too, and it counts as a rollback.
+//!
 //! # The hold
 //!
 //! The cluster holds new work back after a rollback. Workers are faster than a backup, so it also
 //! does that after each restart, until the backups have compared their histories: see `backups.rs`.
+//! A restored cluster does the same until an operator resumes it: see `recovery.rs`.
 //!
 //! *New work* is whatever could run twice, repeat a number, or be confirmed to a customer and then
 //! be discarded by a restore: attempts, deliveries, enqueues, values for jobs, reservations,
@@ -46,7 +50,7 @@ use crate::state::Machine;
 use crate::tables::permissions::Verb;
 use crate::tables::schema::{BackupFork, BackupForkState, Kind, Rollbacks};
 use crate::tables::waits::WaitTarget;
-use crate::types::{Index, NamespaceId, Revision, SessionId};
+use crate::types::{Index, NamespaceId, Revision, SessionId, WallTime};
 
 /// How many restarts the state remembers. A list of this length may lack older ones.
 pub const RESTARTS_MAX: usize = 64;
@@ -59,6 +63,12 @@ impl Machine {
     /// The newest starts of a majority since the last restore, oldest first.
     pub fn restarts(&self) -> &[v1::ClusterRestart] {
         &self.rollbacks.restarts
+    }
+
+    /// When the cluster was founded without any data. Zero if it was restored or migrated, or was
+    /// founded at cluster version 1.
+    pub fn founded_at(&self) -> WallTime {
+        self.rollbacks.founded_at
     }
 
     /// Identifies the newest entry that can have changed anything for a client. Two histories with
@@ -92,16 +102,27 @@ impl Machine {
 
     /// Whether the cluster is known to have lost writes, and no operator has accepted that.
     pub fn is_rolled_back(&self) -> bool {
-        self.rollbacks.forks.iter().any(|fork| fork.state == BackupForkState::HoldsWork)
+        self.rollbacks.forks.iter().any(|fork| fork.state.holds_work())
     }
 
     /// Whether new work waits, for the backups or for an operator.
     pub fn holds_work(&self) -> bool {
+        self.may_be_rolled_back() || self.awaits_resume()
+    }
+
+    /// Whether the cluster has lost writes that a backup has, or has yet to find that out.
+    pub fn may_be_rolled_back(&self) -> bool {
         self.awaits_backups() || self.is_rolled_back()
     }
 
     /// Refuses new work during a hold.
     pub(crate) fn check_new_work(&self) -> Result<(), RuleError> {
+        self.check_resumed()?;
+        self.check_not_rolled_back()
+    }
+
+    /// Refuses new work while [`Self::may_be_rolled_back`].
+    pub(super) fn check_not_rolled_back(&self) -> Result<(), RuleError> {
         if self.is_rolled_back() {
             let reason = "new work waits for an operator, because the cluster has lost writes that \
                 its backup has: see `tenure status`";
@@ -199,7 +220,7 @@ impl Machine {
     }
 
     /// Grants the jobs, locks and units that have become available during a hold.
-    fn serve_held_waiters(&mut self, out: &mut ApplyOutput) {
+    pub(super) fn serve_held_waiters(&mut self, out: &mut ApplyOutput) {
         let mut wait_queues = BTreeSet::new();
         for (_, waiter) in self.waits.table.iter() {
             let wants_jobs = matches!(waiter.target, WaitTarget::Receive(_));
@@ -263,9 +284,7 @@ impl Rollbacks {
         self.forks.push(new);
 
         // No flood of reports may displace a hold, or the decision about a rollback.
-        let is_minor = |fork: &BackupFork| {
-            fork.state != BackupForkState::HoldsWork && !self.has_restart(fork.id)
-        };
+        let is_minor = |fork: &BackupFork| !fork.state.holds_work() && !self.has_restart(fork.id);
         if self.forks.iter().filter(|fork| is_minor(fork)).count() > FORKS_MAX
             && let Some(oldest) = self.forks.iter().position(is_minor)
         {
@@ -284,6 +303,10 @@ impl CheckPermissions for v1::BackupReportForkRequest {
 impl Rule for v1::BackupReportForkRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn since(&self) -> u16 {
+        if self.cause() == BackupForkCause::EarlierCluster { 2 } else { 1 }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_text("location", &self.location)?;
         check_text("chain", &self.chain)
@@ -296,9 +319,17 @@ impl Rule for v1::BackupReportForkRequest {
         ensure(self.cluster_id == machine.cluster, "cluster_id", "this is another cluster")?;
 
         let is_own_restart = machine.rollbacks.has_restart(self.id);
+        // There is at most one such hold, so no flood of reports can grow the list.
+        let may_be_successor = machine.founded_at().0 > 0
+            && machine.open_forks().all(|fork| fork.state != BackupForkState::OfEarlierCluster);
         let state = match self.cause() {
             BackupForkCause::Rollback if is_own_restart => BackupForkState::HoldsWork,
-            BackupForkCause::Rollback | BackupForkCause::MaybeLost => BackupForkState::MaybeLost,
+            BackupForkCause::EarlierCluster if may_be_successor => {
+                BackupForkState::OfEarlierCluster
+            }
+            BackupForkCause::Rollback
+            | BackupForkCause::EarlierCluster
+            | BackupForkCause::MaybeLost => BackupForkState::MaybeLost,
             BackupForkCause::DiskClone => BackupForkState::OfClone,
             BackupForkCause::LaterRestore => BackupForkState::OfLaterRestore,
         };
@@ -329,6 +360,8 @@ impl Rule for v1::BackupAcceptLossRequest {
         let machine = &mut *commit.m;
         let forks = machine.open_forks().count() as u32;
         let was_rollback = machine.is_rolled_back();
+        let was_earlier_cluster =
+            machine.open_forks().any(|fork| fork.state == BackupForkState::OfEarlierCluster);
 
         // As after a restore, keys of the lost period look new. `watching_hold` does the rest.
         if was_rollback {
@@ -338,6 +371,6 @@ impl Rule for v1::BackupAcceptLossRequest {
             fork.state = BackupForkState::Accepted;
         }
         machine.sums.event([sum_event::RESTORED, forks.into(), machine.recovery.settle_until.0]);
-        Ok(v1::BackupAcceptLossReply { forks, was_rollback, header: None })
+        Ok(v1::BackupAcceptLossReply { forks, was_rollback, was_earlier_cluster, header: None })
     }
 }

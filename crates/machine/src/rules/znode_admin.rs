@@ -14,7 +14,7 @@ use crate::commit::Commit;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
 use crate::entry::tree::{AclEntry, Znode, ZnodeLifetime, perms};
-use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet, PrincipalRef};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{matches_search, page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
@@ -212,8 +212,26 @@ fn readable<'a>(view: &QueryContext<'a>, path: &str) -> Result<&'a Znode, RuleEr
 pub(super) fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -> bool {
     let manages =
         || view.caller().may(Kind::Znodes, Verb::Manage, NameSet::One(path.as_bytes())).is_ok();
-    acl_allows(&node.acl, &[], perms::READ)
-        || (view.machine.access_mode() == AccessMode::On && manages())
+    !node.is_protected() || (view.machine.access_mode() == AccessMode::On && manages())
+}
+
+impl Machine {
+    /// Checks that the caller may read a backup with all znodes. As for a single znode, a permission
+    /// only overrides an ACL while access control is on.
+    pub fn may_back_up(&self, principal: PrincipalRef<'_>) -> Result<(), RuleError> {
+        self.may_read(principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""))?;
+
+        let is_verified =
+            self.access_mode() == AccessMode::On || matches!(principal, PrincipalRef::Member);
+        if is_verified || !self.objects.indexes.has_had_protected_znode {
+            return Ok(());
+        }
+
+        let reason = "a backup has znodes that ACLs protect, so it needs access control, and a user \
+            with the permission `read backups`. On the machine of a member, you can instead add \
+            `--data-dir DIR` to `tenure backup run` or `save`, with that member's directory";
+        Err(RuleError::new(RuleErrorCode::Denied, reason))
+    }
 }
 
 /// Finds the first ancestor of a path whose ACL forbids the caller to list its children. An

@@ -30,6 +30,9 @@ pub(crate) struct Indexes {
     /// The number of znodes, and how many of them are ephemeral.
     pub(crate) znodes: u64,
     pub(crate) ephemeral_znodes: u64,
+    /// Whether an ACL has kept some clients from reading a znode since this state was loaded. The
+    /// log and the history outlast a znode, so this never ends. No rule may depend on it.
+    pub(crate) has_had_protected_znode: bool,
     /// The numbers of Consul's keys and service instances.
     pub(crate) consul_keys: u64,
     pub(crate) consul_services: u64,
@@ -154,6 +157,7 @@ impl Indexes {
             new.and_then(Znode::session),
         );
         recount(&mut self.znodes, old, new);
+        self.has_had_protected_znode |= new.is_some_and(Znode::is_protected);
     }
 }
 

@@ -321,3 +321,146 @@ fn a_user_who_may_only_read_backups_cannot_report() {
     let awaited = log.machine.backups().iter().filter(|backup| backup.awaited);
     assert_eq!(awaited.map(|backup| &backup.location).collect::<Vec<_>>(), ["b"]);
 }
+
+/// The state after `tenure restore --replace`.
+fn restored(log: &mut Log, awaits_resume: bool) -> Log {
+    let mut restored = log.fork();
+    restored.machine.keep_held_locks_back();
+    restored.machine.restore(Revision(1 << 30), None).unwrap();
+    if awaits_resume {
+        restored.machine.await_resume();
+    }
+
+    let mut restored = restored.fork();
+    restored.run(session(SessionId(1)));
+    restored
+}
+
+fn resume(log: &mut Log) {
+    log.run(m!(RestoreConfigureRequest, resume: true));
+}
+
+#[test]
+fn a_restored_cluster_takes_units_and_changes_counters_only_for_a_repair() {
+    let mut log = restored(&mut with_backups(&[]), true);
+
+    assert_refuses_new_work(&mut log, "AwaitingResume");
+    let changes: [Op; 3] = [
+        m!(CounterAddRequest, name: "c", delta: 1).into(),
+        m!(CounterSetRequest, name: "c", value: 1).into(),
+        m!(CounterDeleteRequest, name: "c").into(),
+    ];
+    for change in changes.clone() {
+        assert!(call(&mut log, change).unwrap_err().contains("AwaitingResume"));
+    }
+    log.run(m!(CounterSetRequest, name: "c", value: 7, repair: true));
+    log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, confirm: true, repair: true));
+
+    resume(&mut log);
+    for change in changes {
+        log.run(change);
+    }
+    assert!(call(&mut log, m!(ReserveRequest, pool: "p", quantity: 1u64)).is_err());
+}
+
+#[test]
+fn a_repair_needs_the_permission_to_manage() {
+    let mut log = with_backups(&[]);
+    log.run(m!(RoleAddRequest, name: "shop"));
+    for kind in ["pools", "counters"] {
+        let permission = m!(Permission, kind: kind, write: true);
+        log.run(m!(RoleGrantRequest, name: "shop", permission: permission));
+    }
+    for name in ["root", "shop"] {
+        log.run(m!(UserAddRequest, name: name, no_password: true, roles: [name.into()]));
+    }
+    log.run(m!(AccessEnableRequest));
+
+    for repair in [true, false] {
+        let calls: [Op; 2] = [
+            m!(CounterSetRequest, name: "c", value: 7, repair: repair).into(),
+            m!(ReserveRequest, pool: "p", quantity: 1u64, confirm: true, repair: repair).into(),
+        ];
+        for op in calls {
+            assert_eq!(
+                log.submit(Txn { principal: "shop".into(), ..Txn::of(op) }).is_err(),
+                repair
+            );
+        }
+    }
+}
+
+#[test]
+fn a_resume_starts_the_settle_period_and_serves_the_waiting_workers() {
+    let mut log = with_backups(&[]);
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob)]));
+    let mut log = restored(&mut log, true);
+    log.apply(3 * DAY_MS, Vec::new());
+    log.run(m!(ReceiveRequest, queues: ["q".into()], wait_ms: 20_000u64));
+    assert_eq!(log.machine.counts().waiters, 1);
+
+    resume(&mut log);
+
+    assert_eq!(log.machine.counts().waiters, 0);
+    assert_eq!(log.machine.settle_remaining_ms(), DAY_MS);
+    log.apply(DAY_MS, Vec::new());
+    assert_eq!(log.machine.settle_remaining_ms(), 0);
+}
+
+#[test]
+fn a_resume_ends_no_other_hold_and_accepting_a_loss_resumes_nothing() {
+    let mut log = restored(&mut with_backups(&["b"]), true);
+    roll_back(&mut log);
+    let mut accepted = log.fork();
+
+    resume(&mut log);
+    accepted.run(m!(BackupAcceptLossRequest));
+    accepted.run(session(SessionId(1)));
+
+    assert_refuses_new_work(&mut log, "RolledBack");
+    assert_refuses_new_work(&mut accepted, "AwaitingResume");
+}
+
+#[test]
+fn after_a_restore_a_free_lock_waits_for_the_default_ttl() {
+    let mut log = restored(&mut with_backups(&[]), true);
+    resume(&mut log);
+
+    let refusal = call(&mut log, m!(LockAcquireRequest, name: "l", session: 1u64)).unwrap_err();
+    assert!(refusal.contains("after a restore"), "{refusal}");
+    log.run(acquire("l", 1));
+    log.apply(RESTORED_LOCK_WAIT_MS - 1, Vec::new());
+    log = log.fork();
+    assert_eq!(log.machine.counts().waiters, 1);
+
+    assert_eq!(log.machine.next_deadline(0), Some(log.machine.stamp().plus(1)));
+    log.apply(1, Vec::new());
+    assert_eq!((log.machine.counts().waiters, log.machine.counts().locks_held), (0, 1));
+}
+
+#[test]
+fn after_a_restore_a_held_lock_waits_for_its_own_ttl_unless_it_is_released() {
+    let mut log = with_backups(&[]);
+    let mut tokens = Vec::new();
+    for (id, name) in [(3, "kept"), (4, "released")] {
+        let hold = m!(LockAcquireRequest, name: name, ttl_ms: 60_000u64, owner_id: "ann");
+        let server_input = ServerInput::Session(SessionId(id));
+        let logged = LoggedCall { call: Call::LockAcquire(hold), server_input };
+        tokens.push(token_of(&mut log, Op::Call(Box::new(logged))));
+    }
+    log.apply(50_000, Vec::new());
+    let mut log = restored(&mut log, false);
+    let is_free = |log: &mut Log, name: &str| {
+        call(log, m!(LockAcquireRequest, name: name, session: 1u64, owner_id: "ann")).is_ok()
+    };
+
+    log.run(
+        m!(LockForceReleaseRequest, name: "released", expected_token: tokens[1], reason: "gone"),
+    );
+    assert!(is_free(&mut log, "released") && is_free(&mut log, "other"));
+
+    log.apply(59_999, Vec::new());
+    assert!(!is_free(&mut log, "kept"));
+    log.apply(1, Vec::new());
+    assert!(is_free(&mut log, "kept"));
+}

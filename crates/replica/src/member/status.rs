@@ -230,6 +230,10 @@ impl<D: Disk> Member<D> {
             return Some(Alarm::AwaitingMembers { missing: machine.missing_voters() });
         }
 
+        if machine.awaits_resume() && self.copy_revision().is_none() {
+            return Some(Alarm::Restored);
+        }
+
         let undecided_ms = self.clock.wall.0.abs_diff(machine.settle_undecided_at()?.0);
         (undecided_ms < SETTLING_ALARM_MS).then_some(Alarm::Settling)
     }

@@ -236,6 +236,12 @@ impl Context {
                 return Err(AuthError::RemoteCaller);
             }
             self.admit_without_access_control(call);
+            // Even now, ACLs keep znodes from a backup of anyone but the member's own user.
+            if matches!(required_access(path), Some(RequiredAccess::Read(Kind::Backups)))
+                && self.has_admin_token(call)
+            {
+                self.handle.principal = Principal::Member;
+            }
             return Ok(self);
         }
 
@@ -383,6 +389,15 @@ impl Context {
         caller.query(Consistency::Stale, visible).await.unwrap_or_default()
     }
 
+    /// Whether the caller has sent the admin token from this member's data directory.
+    fn has_admin_token(&self, call: &RequestMetadata) -> bool {
+        let logins = &self.settings.logins;
+        credentials(call).and_then(|header| header.to_str().ok()).is_some_and(|header| {
+            let token = header.split_once(' ').map_or(header, |(_scheme, token)| token);
+            logins.passwords.digest("", token) == logins.admin
+        })
+    }
+
     /// Identifies a caller by its password or token, or by its certificate if it sends neither.
     async fn identify(&self, call: &RequestMetadata) -> Result<Principal, AuthError> {
         let Some(header) = credentials(call) else {
@@ -412,7 +427,7 @@ impl Context {
         }
 
         // Anything else is a token: the admin token from the data directory, or that of a login.
-        if self.settings.logins.passwords.digest("", rest) == self.settings.logins.admin {
+        if self.has_admin_token(call) {
             return Ok(Principal::Member);
         }
 

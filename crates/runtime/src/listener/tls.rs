@@ -334,7 +334,7 @@ impl ListenerTls {
 
     /// Rebuilds the TLS configuration if its files have changed, or if the certificate that this
     /// member issued to itself is due for renewal.
-    fn reload(&self) {
+    pub fn reload(&self) {
         let inputs = self.read_inputs();
         let accepts_plain_text = self.accepts_plain_text();
 

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tenure_certs::RevocationList;
 use tenure_certs::authority::{MEMBER_NAME, Secrets};
 use tenure_machine::MemberRecord;
 use tenure_replica::{Join, Member, PeerRefusal, RefusalKind, RejoinRequest, RejoinResponse};
@@ -29,6 +30,7 @@ use tokio_rustls::rustls::{CertificateError, ClientConfig, Error};
 
 use super::tls::{self, PeerIdentity, PeerTls, server_name_of};
 use super::{BoxStream, DisconnectReason, PeerEvent, PeersShared, dial, frame, join, trust};
+use crate::backup::read_revocation_list;
 use crate::clock::unix_ms;
 use crate::config::{REVOKED_FILE, TLS_ONLY_FILE};
 use crate::driver::disk_fs::{FsDisk, replace_file};
@@ -206,6 +208,29 @@ pub async fn inherit_restrictions(config: &Config) {
     );
 }
 
+/// Gives an empty member the [`ClientRestrictions`] of each other member in `config.cluster`, as
+/// soon as that one responds, and then calls `reload`. After a restore, only one of them has any.
+pub async fn inherit_restrictions_of_list(config: Config, reload: impl Fn()) {
+    let credentials = PeerCredentials::of(&config).ok().filter(PeerCredentials::is_secure);
+    let Some(credentials) = credentials else { return };
+
+    let inherit = async |address: &str| {
+        let kind = frame::kind::RESTRICTIONS;
+        loop {
+            match credentials.exchange(address, kind, &[], kind).await {
+                Ok(body) if ClientRestrictions::decode(&body).inherit(&config).is_ok() => break,
+                _ => tokio::time::sleep(PAUSE).await,
+            }
+        }
+        reload();
+    };
+
+    let listed = config.cluster.iter().filter_map(|entry| entry.split_once('='));
+    let others = listed.filter(|(name, _)| *name != config.name);
+    let all = futures_util::future::join_all(others.map(|(_, url)| inherit(strip_scheme(url))));
+    all.await;
+}
+
 /// Asks the other members in `config.cluster` which member this one is.
 pub async fn request_token(config: &Config) -> Result<String, StartError> {
     let own_address = crate::advertise::peer_address(config)?;
@@ -257,9 +282,8 @@ impl ClientRestrictions {
     /// One byte for `is_tls_only`, and then the revocation list.
     fn encode(data_dir: &std::path::Path) -> Result<Vec<u8>, DisconnectReason> {
         let mut body = vec![data_dir.join(TLS_ONLY_FILE).exists().into()];
-        match std::fs::read(data_dir.join(REVOKED_FILE)) {
+        match read_revocation_list(data_dir) {
             Ok(list) => body.extend(list),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return refuse(&format!("{REVOKED_FILE} cannot be read: {error}")),
         }
         Ok(body)
@@ -270,10 +294,19 @@ impl ClientRestrictions {
         Self { is_tls_only: *flag != 0, revocation_list: list.to_vec() }
     }
 
-    /// Creates the files that the data directory lacks.
+    /// Adds the restrictions that the data directory lacks.
     pub fn inherit(&self, config: &Config) -> io::Result<()> {
-        if !self.revocation_list.is_empty() && !config.data_dir.join(REVOKED_FILE).exists() {
-            replace_file(config, REVOKED_FILE, &self.revocation_list)?;
+        if !self.revocation_list.is_empty() {
+            let own = read_revocation_list(&config.data_dir)?;
+            let list = if own.is_empty() {
+                self.revocation_list.clone()
+            } else {
+                let lists = vec![own, self.revocation_list.clone()];
+                RevocationList::merge(lists, |reason| tracing::warn!("{reason}"))
+            };
+            if !list.is_empty() {
+                replace_file(config, REVOKED_FILE, &list)?;
+            }
         }
         if self.is_tls_only { replace_file(config, TLS_ONLY_FILE, b"") } else { Ok(()) }
     }

@@ -116,6 +116,8 @@ fn restore(file: PathBuf, data_dir: PathBuf) -> Result<PathBuf> {
         clone: false,
         revision: None,
         voters: 1,
+        awaits_resume: false,
+        revocation_list: Vec::new(),
     };
     let saved = backup::read(&file)?;
     backup::restore(saved.backup.machine, Some(saved.records), &config)?;

@@ -1250,6 +1250,10 @@ pub struct CounterSetRequest {
     /// Compare-and-set: change the counter only if it is in this state. Default: no condition.
     #[prost(message, optional, tag = "3")]
     pub expect: ::core::option::Option<CounterExpect>,
+    /// Correct the counter after a restore, even while the restored cluster holds its changes back. It
+    /// needs the permission to manage the counter.
+    #[prost(bool, tag = "4")]
+    pub repair: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -5632,6 +5636,10 @@ pub struct ReserveRequest {
     /// session.
     #[prost(bool, tag = "10")]
     pub confirm: bool,
+    /// Record a sale that a restore has lost, even while the restored cluster holds new work back. It
+    /// needs `confirm`, and the permission to manage the pool.
+    #[prost(bool, tag = "11")]
+    pub repair: bool,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
     /// little of the reserve, so that its queue can drain. Any other id is ignored.
     #[prost(string, tag = "17")]
@@ -7045,6 +7053,16 @@ pub struct SnapshotFollowReply {
     /// the members, or a report of a backup, does not change it.
     #[prost(fixed64, tag = "11")]
     pub last_write_id: u64,
+    /// The member's clock, in milliseconds since 1970.
+    #[prost(uint64, tag = "12")]
+    pub unix_ms: u64,
+    /// When the cluster was founded without any data, in milliseconds since 1970. 0 if it was restored
+    /// or migrated, or was founded at cluster version 1.
+    #[prost(uint64, tag = "13")]
+    pub founded_unix_ms: u64,
+    /// The member's list of revoked certificates, in the first message and whenever it has changed.
+    #[prost(bytes = "bytes", tag = "14")]
+    pub revocation_list: ::prost::bytes::Bytes,
 }
 /// The end of the backup from which a cluster was restored.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7228,6 +7246,9 @@ pub struct BackupAcceptLossReply {
     /// One of them was a rollback, so tokens have jumped ahead, and all sessions have ended.
     #[prost(bool, tag = "3")]
     pub was_rollback: bool,
+    /// One of them was the backup of an earlier cluster, which stays as it is.
+    #[prost(bool, tag = "4")]
+    pub was_earlier_cluster: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupForgetRequest {
@@ -7258,6 +7279,10 @@ pub struct RestoreConfigureRequest {
     /// Replace the old cluster although it has served since the restore. Its newer writes are lost.
     #[prost(bool, tag = "3")]
     pub accept_loss: bool,
+    /// End the hold after a restore: new work begins, and so does the settle period. Forks that
+    /// backups have reported stay open.
+    #[prost(bool, tag = "4")]
+    pub resume: bool,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
@@ -7268,6 +7293,9 @@ pub struct RestoreConfigureReply {
     /// How many more voters must start before the cluster accepts writes.
     #[prost(uint32, tag = "2")]
     pub missing_voters: u32,
+    /// This call has ended the hold after a restore.
+    #[prost(bool, tag = "3")]
+    pub resumed: bool,
 }
 /// Why a backup has entries that the cluster lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -7282,6 +7310,9 @@ pub enum BackupForkCause {
     DiskClone = 2,
     /// A later restore of this cluster has made them.
     LaterRestore = 3,
+    /// They are those of the cluster in whose place this one was founded, so new work waits until an
+    /// operator decides. It needs cluster version 2.
+    EarlierCluster = 4,
 }
 impl BackupForkCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7294,6 +7325,7 @@ impl BackupForkCause {
             Self::Rollback => "ROLLBACK",
             Self::DiskClone => "DISK_CLONE",
             Self::LaterRestore => "LATER_RESTORE",
+            Self::EarlierCluster => "EARLIER_CLUSTER",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7303,6 +7335,7 @@ impl BackupForkCause {
             "ROLLBACK" => Some(Self::Rollback),
             "DISK_CLONE" => Some(Self::DiskClone),
             "LATER_RESTORE" => Some(Self::LaterRestore),
+            "EARLIER_CLUSTER" => Some(Self::EarlierCluster),
             _ => None,
         }
     }

@@ -35,8 +35,6 @@ use crate::output::{format_duration_ms, print_table, stop_recording};
 
 /// The service registry name under which gates that share idempotency records discover each other.
 const SERVICE: &str = "tenure-gate";
-/// The default data directory of a gate's embedded member.
-const DIRECTORY: &str = "tenure-gate";
 /// The file in a gate's directory that lists the servers storing its idempotency records. Only used
 /// if the gate has no embedded member.
 const SERVERS_FILE: &str = "servers";
@@ -58,7 +56,7 @@ type Request = (IdempotencyRecord, String);
   curl -H 'Idempotency-Key: 8f14e45f-ceea-467f' -d item=3 127.0.0.1:8080/orders
 
 Send the same request again: the application sees it once, and you get the same response. \
-The keys are in the running server. Without one, add `--data-dir tenure-gate`. docs/guides/gate.md \
+The keys are in the running server. Without one, add `--data-dir ~/shop-gate`. docs/guides/gate.md \
 describes how the gate treats each response, and the settings file."
 )]
 pub(crate) struct GateArgs {
@@ -88,8 +86,8 @@ pub(crate) struct GateArgs {
     /// Settings and routes as TOML
     #[arg(long, env = "TENURE_GATE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Keep the keys in the gate's own member, in this directory [default: tenure-gate, if no
-    /// server runs]
+    /// Keep the keys in the gate's own member, in this directory [default:
+    /// ~/.local/share/tenure/gate, if no server runs]
     #[arg(long, env = "TENURE_GATE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Address of that member for other gates and commands [default: 127.0.0.1:2379, or a free
@@ -167,8 +165,8 @@ struct RequestFilter {
 }
 
 impl GateArgs {
-    fn directory(&self) -> &Path {
-        self.data_dir.as_deref().unwrap_or(Path::new(DIRECTORY))
+    fn directory(&self) -> Result<PathBuf, Failure> {
+        crate::data_dir::GATE.or_flag(self.data_dir.as_deref())
     }
 }
 
@@ -211,7 +209,8 @@ fn read_settings(args: &GateArgs) -> Result<(Settings, Upstream), Failure> {
 fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
     let (settings, upstream) = read_settings(args)?;
     serve::DRAIN_TIME.get_or_init(|| Gate::stop_limit(&settings));
-    let member_args = serve::embedded_member_args(args.directory(), "127.0.0.1:0", args.insecure)?;
+    // Only the settings for logging are used, and a gate with endpoints needs no directory.
+    let member_args = serve::embedded_member_args(Path::new("."), "127.0.0.1:0", args.insecure)?;
     serve::prepare_process(&member_args)?;
 
     let runtime = serve::runtime()?;
@@ -270,10 +269,14 @@ async fn start(
     let pages =
         bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
 
-    let had_data = has_files(args.directory());
     let authority = upstream.authority();
     let servers = find_record_servers(common, args, &authority).await?;
-    let member = if servers.is_some() { None } else { Some(start_embedded_member(args).await?) };
+    let own_directory = servers.is_none().then(|| args.directory()).transpose()?;
+    let had_data = own_directory.as_deref().is_some_and(has_files);
+    let member = match &own_directory {
+        Some(directory) => Some(start_embedded_member(args, directory).await?),
+        None => None,
+    };
     let endpoints = match (&member, servers) {
         (Some(member), _) => vec![serve::connectable_address(member.address()).to_string()],
         (None, servers) => servers.unwrap_or_default(),
@@ -286,16 +289,15 @@ async fn start(
     let address = listener.local_addr()?;
     let pages_address = pages.local_addr()?;
     let flag = args.service.as_deref();
-    let service = match member {
-        Some(_) => service::in_own_directory(args.directory(), &client, flag, &authority).await?,
+    let service = match &own_directory {
+        Some(directory) => service::in_own_directory(directory, &client, flag, &authority).await?,
         None => service::on_shared_cluster(flag, &authority)?,
     };
     let (registered, others) =
         register_and_find_peers(&client, address, &service, &authority, member.is_some()).await;
 
     // Large bodies go to the data directory if there is one: /tmp may be in memory.
-    let directory =
-        if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
+    let directory = own_directory.clone().unwrap_or_else(std::env::temp_dir);
     let gate = Gate::start(tenure_gate::Config {
         listener,
         pages,
@@ -308,8 +310,8 @@ async fn start(
     })?;
 
     // Report where the records are, and which other gates share them.
-    let kept = match &member {
-        Some(_) => describe_data_dir(args.directory(), had_data),
+    let kept = match &own_directory {
+        Some(directory) => describe_data_dir(directory, had_data),
         None if common.endpoints_given => "kept by the servers that --endpoints names".to_owned(),
         None => "kept by the running server; with --data-dir DIR, the gate runs its own".to_owned(),
     };
@@ -344,7 +346,7 @@ fn record_client(
 /// Says where the embedded member keeps the records.
 fn describe_data_dir(directory: &Path, had_data: bool) -> String {
     let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-    // Point out a new data directory: a gate started in another directory or a new
+    // Point out a new data directory: a gate started by another user or in a new
     // container has lost its idempotency keys.
     let new = if had_data { "" } else { ", which is new: no earlier key is known" };
     format!("kept by this gate in {}{new}", directory.display())
@@ -405,7 +407,8 @@ async fn find_record_servers(
         refuse_own_member(common, args)?;
         return Ok(Some(common.endpoints.clone()));
     }
-    let file = args.directory().join(SERVERS_FILE);
+    let directory = args.directory()?;
+    let file = directory.join(SERVERS_FILE);
     if let Ok(servers) = std::fs::read_to_string(&file) {
         return Ok(Some(servers.trim().split(',').map(str::to_owned).collect()));
     }
@@ -415,9 +418,10 @@ async fn find_record_servers(
 
     let found = common.client()?.registry().find(SERVICE).await.map(|found| found.instances);
     let gates = found.as_deref().unwrap_or_default();
-    refuse_sharing_unasked(common, args, gates)?;
-    if has_files(args.directory()) || args.records_listen.is_some() {
-        refuse_second_records(common, args, gates, authority)?;
+    refuse_sharing_unasked(common, &directory, gates)?;
+    if has_files(&directory) || args.records_listen.is_some() {
+        let name = args.service.clone().or_else(|| service::stored(&directory));
+        refuse_second_records(common, name.as_deref(), gates, authority)?;
         return Ok(None);
     }
 
@@ -430,12 +434,13 @@ async fn find_record_servers(
         let reason = format!("other gates of this service may keep their keys elsewhere: {error}");
         return Err(Failure::usage(reason).hint(format!(
             "to share their keys, name their servers with --endpoints. If this is the only gate, \
-             `--data-dir {DIRECTORY}` lets it keep its own"
+             `--data-dir {}` lets it keep its own",
+            quoted(&directory.display().to_string())
         )));
     }
 
     service::on_shared_cluster(args.service.as_deref(), authority)?;
-    std::fs::create_dir_all(args.directory())
+    std::fs::create_dir_all(&directory)
         .and_then(|()| std::fs::write(&file, common.endpoints.join(",")))
         .map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
     Ok(Some(common.endpoints.clone()))
@@ -445,12 +450,12 @@ async fn find_record_servers(
 /// That server stops with its gate, and nothing shows whether both serve one application.
 fn refuse_sharing_unasked(
     common: &CommonArgs,
-    args: &GateArgs,
+    directory: &Path,
     gates: &[ServiceInstance],
 ) -> Result<(), Failure> {
     let owner = gates.iter().find(|gate| gate.meta.contains_key(OWNS_RECORDS));
     match owner {
-        Some(owner) if !has_files(args.directory()) => Err(second_gate(common, owner)),
+        Some(owner) if !has_files(directory) => Err(second_gate(common, owner)),
         _ => Ok(()),
     }
 }
@@ -459,14 +464,13 @@ fn refuse_sharing_unasked(
 /// running `gates`.
 fn refuse_second_records(
     common: &CommonArgs,
-    args: &GateArgs,
+    name: Option<&str>,
     gates: &[ServiceInstance],
     authority: &str,
 ) -> Result<(), Failure> {
-    let name = args.service.clone().or_else(|| service::stored(args.directory()));
     let is_same_service = |gate: &&ServiceInstance| {
         let has = |field: &str, value: &str| gate.meta.get(field).is_some_and(|it| it == value);
-        has("service", name.as_deref().unwrap_or(authority)) || has("upstream", authority)
+        has("service", name.unwrap_or(authority)) || has("upstream", authority)
     };
     gates.iter().find(is_same_service).map_or(Ok(()), |other| Err(second_gate(common, other)))
 }
@@ -480,7 +484,7 @@ fn second_gate(common: &CommonArgs, first: &ServiceInstance) -> Failure {
     );
     Failure::usage(reason).hint(format!(
         "share them with `--endpoints {endpoints} --service {service}`. For another application, \
-         `--data-dir {DIRECTORY}` gives this gate keys of its own"
+         `--data-dir DIR` gives this gate keys of its own"
     ))
 }
 
@@ -516,9 +520,9 @@ fn command_for(common: &CommonArgs, records: &str, is_embedded: bool) -> Result<
 }
 
 /// Starts a member in this process, on the default port if that is free.
-async fn start_embedded_member(args: &GateArgs) -> Result<Server, Failure> {
+async fn start_embedded_member(args: &GateArgs, directory: &Path) -> Result<Server, Failure> {
     let config = |listen: &str| {
-        serve::config(serve::embedded_member_args(args.directory(), listen, args.insecure)?)
+        serve::config(serve::embedded_member_args(directory, listen, args.insecure)?)
     };
     let started = match &args.records_listen {
         Some(listen) => Server::start(config(listen)?).await,

@@ -43,6 +43,7 @@ use crate::commands::backup_owner::Location;
 use crate::commands::serve::temp_data::TempData;
 use crate::common::{duration, long_duration, quoted, seconds_below};
 use crate::connection;
+use crate::data_dir;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::single_line;
 use crate::supervise::signals::{mark_handled, on_signals};
@@ -88,9 +89,10 @@ pub(crate) struct ServeArgs {
         value_name = "TEXT"
     )]
     label: String,
-    /// Directory for the log and the snapshots; created if it does not exist
-    #[arg(long, env = "TENURE_DATA_DIR", default_value = "tenure-data", value_name = "DIR")]
-    data_dir: PathBuf,
+    /// Directory for the log and the snapshots; created if it does not exist [default:
+    /// ~/.local/share/tenure/server]
+    #[arg(long, env = "TENURE_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
     /// Address for clients: gRPC, JSON and the dashboard on one port
     #[arg(long, env = "TENURE_LISTEN", default_value = "127.0.0.1:2379", value_name = "HOST:PORT")]
     listen: String,
@@ -570,7 +572,7 @@ pub(crate) fn parse_args(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
     let args = args.map_err(|error| Failure::usage(error.to_string()))?;
 
     // The directory may come from a file of etcd, ZooKeeper or Consul.
-    refuse_unexpanded(&args.data_dir)?;
+    args.data_dir.as_deref().map_or(Ok(()), refuse_unexpanded)?;
     Ok(args)
 }
 
@@ -645,8 +647,8 @@ pub(crate) fn run(command: ServeCommand) -> CommandResult {
 
 fn run_dev(args: &ServeArgs) -> CommandResult {
     let data = temp_data(&[Signal::HUP, Signal::QUIT])?;
+    let args = ServeArgs { data_dir: Some(data.path()), ..args.clone() };
     let mut config = Config {
-        data_dir: data.path(),
         cluster: Vec::new(),
         join: None,
         backup: None,
@@ -656,7 +658,6 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
     };
     // Shut down quickly, so that a worker left running by one test does not delay the next test.
     config.http.stop_grace = Duration::from_millis(20);
-    let args = ServeArgs { data_dir: data.path(), ..args.clone() };
     run_member(config, async |server: &Server| {
         server.ready().await;
         // The caller may have closed the pipe.
@@ -829,6 +830,7 @@ fn stop_member(reason: &'static str) {
 
 /// Builds the member's configuration from the flags. Most fields have the same name as their flag.
 pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
+    let data_dir = data_dir::SERVER.or_flag(args.data_dir.as_deref())?;
     let cluster_secret = read_cluster_secret(args.cluster_secret_file.as_deref())?;
     let peer_tls = peer_tls(&args);
     let client_tls = client_tls(&args)?;
@@ -873,12 +875,12 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
             Config {
                 $($flag: args.$flag,)*
                 backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks,
-                record_store, memory_soft_limit, ..Config::default()
+                record_store, memory_soft_limit, data_dir, ..Config::default()
             }
         };
     }
     Ok(config! {
-        name label data_dir advertise peer_listen peer_advertise cluster cluster_token join
+        name label advertise peer_listen peer_advertise cluster cluster_token join
         allowed_hosts insecure memory_hard_limit max_request_bytes max_txn_ops
         max_txn_keys max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost
         audit_log audit_reads audit_required election_timeout heartbeat snapshot_log_bytes
@@ -1163,12 +1165,15 @@ async fn announce(server: &Server, args: &ServeArgs) {
         return;
     }
     if has_tls {
-        let directory = quoted(&args.data_dir.display().to_string());
+        let flag = |directory: &PathBuf| {
+            format!(" --data-dir {}", quoted(&directory.display().to_string()))
+        };
+        let directory = args.data_dir.as_ref().map(flag).unwrap_or_default();
         let _ = writeln!(
             std::io::stdout(),
             "\n\
              Clients find this member at https://{here}. If the cluster makes its certificates \
-             itself, try:\n  tenure certs client me --data-dir {directory}\n  tenure --cacert \
+             itself, try:\n  tenure certs client me{directory}\n  tenure --cacert \
              ca.crt --cert me.crt --key me.key --endpoints https://{here} put greeting hello"
         );
         return;

@@ -44,6 +44,10 @@ pub(crate) fn isolated(command: &mut Command) -> &mut Command {
     if !explicit.iter().any(|name| name == "TENURE_CONTEXTS") {
         command.env("TENURE_CONTEXTS", "/dev/null");
     }
+    // No test may reach the default data directory of the person who runs it.
+    if !explicit.iter().any(|name| name == "XDG_DATA_HOME") {
+        command.env("XDG_DATA_HOME", "/dev/null");
+    }
     command
 }
 

@@ -85,7 +85,8 @@ fn a_second_gate_of_a_service_does_not_start_with_records_of_its_own() {
     let command = |words: &[&str]| {
         let mut command = Command::new(TENURE);
         command.env("TENURE_CONTEXTS", directory.path().join("contexts.toml"));
-        isolated(&mut command).args(words).current_dir(directory.path());
+        command.envs([("HOME", directory.path()), ("XDG_DATA_HOME", directory.path())]);
+        isolated(&mut command).args(words);
         command
     };
     for words in [

@@ -383,6 +383,7 @@ fn a_gate_continues_after_a_restore_and_asks_its_hook_first() {
             "restore",
             &backup,
             "--replace",
+            "--no-hold",
             "--name=n0",
             "--data-dir",
             records.data.to_str().unwrap(),

@@ -122,7 +122,7 @@ fn a_gate_uses_a_running_server() {
         isolated(&mut command)
             .args(words)
             .env("TENURE_CONTEXTS", directory.path().join("contexts.toml"))
-            .current_dir(directory.path());
+            .envs([("HOME", directory.path()), ("XDG_DATA_HOME", directory.path())]);
         command
     };
     let run = |words: &[&str]| {

@@ -68,6 +68,7 @@ pub(crate) mod deadlocks;
 pub(crate) mod events;
 mod reads;
 mod recipes;
+mod restored;
 
 /// The maximum number of locks in one acquire.
 const LOCKS_PER_CALL_MAX: usize = 64;
@@ -670,6 +671,10 @@ impl Commit<'_> {
 
     /// Whether all locks can be granted now.
     fn may_take(&self, want: &Acquire) -> bool {
+        if self.m.holds_locks() {
+            return false;
+        }
+
         want.items.iter().all(|(key, mode)| match self.availability(key, *mode, want) {
             Availability::Taken => false,
             Availability::Free => !self.m.waits.has_waiter_ahead(key, want.rank),
@@ -754,16 +759,19 @@ impl Commit<'_> {
             return Rejection::Held { name: key.name().into(), holder: holder.clone(), waiters };
         }
 
-        // A lock without a holder is either promised to its waiters, or in a lock delay.
+        // A lock without a holder is promised to its waiters, is in a lock delay, or waits after a
+        // restore.
         let name = text(key.name());
-        let Some(delay) = self.m.locks.wide(key).and_then(WideLock::longest_delay) else {
+        let delay = self.m.locks.wide(key).and_then(WideLock::longest_delay);
+        let after_restore = self.m.recovery.locks_wait_until;
+        let Some(until) = delay.map(|delay| delay.until).max(after_restore) else {
             let reason = format!("{waiters} wait for lock `{name}`");
             return refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters).into();
         };
 
-        let delay_ms = delay.until.0.saturating_sub(self.m.stamp.0);
-        let reason =
-            format!("lock `{name}` is kept back for another {delay_ms} ms after its last holder");
+        let delay_ms = until.0.saturating_sub(self.m.stamp.0);
+        let cause = if Some(until) == after_restore { "a restore" } else { "its last holder" };
+        let reason = format!("lock `{name}` is kept back for another {delay_ms} ms after {cause}");
         let refusal = refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters);
         refusal.fact("delay_remaining_ms", delay_ms).retry_after(delay_ms).into()
     }
@@ -1069,7 +1077,7 @@ impl Commit<'_> {
             while let Some(number) = self.m.waits.head(&key)
                 && let Some(want) = self.m.waits.get(number).and_then(Waiter::acquire)
             {
-                if self.m.holds_work() || !self.is_next(number, &want) {
+                if self.m.holds_locks() || !self.is_next(number, &want) {
                     break;
                 }
                 self.check_budget()?;

@@ -346,10 +346,6 @@ impl Machine {
         })
     }
 
-    fn may_be_rolled_back(&self) -> bool {
-        self.awaits_backups() || self.is_rolled_back()
-    }
-
     /// Whether the store has, or once had, everything that has left this state.
     fn check_claim(&self, marks: &Marks) -> Result<(), StoreProblem> {
         if marks.values().any(|mark| mark.cluster != self.cluster) {

@@ -27,6 +27,12 @@ coded_struct! {
         /// When a `settle` function last kept new work from beginning.
         pub(crate) undecided_at: Option<WallTime>,
     }
+    since version 2 {
+        /// Whether new work and changes of counters wait until an operator resumes.
+        pub(crate) awaits_resume: bool,
+        /// Until when no native lock is granted. `None` once that time has passed.
+        pub(crate) locks_wait_until: Option<LogTime>,
+    }
 }
 
 coded_struct! {
@@ -43,6 +49,10 @@ coded_struct! {
         pub(crate) restored_from: Option<v1::RestorePoint>,
         /// Identifies the newest entry that can have changed anything for a client.
         pub(crate) last_write_id: u64 [absent],
+    }
+    since version 2 {
+        /// When the cluster was founded without any data. Zero if it was restored or migrated.
+        pub(crate) founded_at: WallTime,
     }
 }
 
@@ -71,5 +81,15 @@ coded_enum! {
         MaybeLost = 3,
         /// The cluster has lost the entries, and begins no new work.
         HoldsWork = 4,
+        /// The cluster was founded in place of the one that has made the entries, and begins no new
+        /// work. Since cluster version 2.
+        OfEarlierCluster = 5,
+    }
+}
+
+impl BackupForkState {
+    /// Whether new work waits until an operator has decided about the fork.
+    pub fn holds_work(self) -> bool {
+        matches!(self, Self::HoldsWork | Self::OfEarlierCluster)
     }
 }
