@@ -42,7 +42,9 @@ def death(client: tenure.Client, queue: str, handler: Any, **options: Any) -> An
 
 def await_failure(client: tenure.Client, id: str) -> Any:
     """Returns the job, with its first error as `error`. An unknown outcome keeps a job alive."""
-    until(lambda: read_job(client, id)["state"] in ("backoff", "dead"), "the failure")
+    # A backoff is random, and can be so short that only the state after it is seen.
+    failed_states = ("backoff", "needs-decision", "dead")
+    until(lambda: read_job(client, id)["state"] in failed_states, "the failure")
     job = read_job(client, id)
     return {**job, "error": job["attempts"][0]["error"]}
 
