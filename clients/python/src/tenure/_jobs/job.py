@@ -306,7 +306,7 @@ class Job:
 
     def _revive(self) -> Flow[None]:
         """Renews the lease at once if it has only ended on this worker's clock."""
-        if self._attempt.is_wanted():
+        if self._lease.has_ended_locally() and self._attempt.is_wanted():
             yield from revive(
                 self._core, self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat
             )

@@ -101,19 +101,20 @@ class JobSteps:
     def _run(self, step: StepWork) -> Flow[Any]:
         """Runs or replays a step. Returns its stored value, or raises its stored failure. Any other
         error ends the attempt."""
+        attempt = self.attempt
         try:
-            self.attempt.admit(step)
+            attempt.admit(step)
 
             began = now()
             # The handler may have switched to another context, such as that of another job.
-            with self.attempt.calling_scope().current():
+            with attempt.calling_scope().current():
                 outcome = yield from step.run(self._job._core)
-            self.attempt.note_stored(duration=now() - began)
+            attempt.note_stored(duration=now() - began)
         except BaseException as error:
             yield from self._end_with(step, error)
             raise
         finally:
-            self.attempt.note_finished(step)
+            attempt.note_finished(step)
 
         if isinstance(outcome, FailedError):
             self.attempt.note_failure_raised(outcome)

@@ -388,8 +388,13 @@ def begin_or_settle(
     """Like `begin_waiting`, but asks `settle` first if the work may have run. Without a decision,
     the error has the fact `undecided`."""
     if settler is None:
-        return (yield from begin_waiting(body))
+        return begin_waiting(body)
+    return _begin_with_settle(core, body, begin_waiting, settler)
 
+
+def _begin_with_settle(
+    core: Core, body: Json, begin_waiting: Callable[[Json], Flow[Attempt | Json]], settler: Settler
+) -> Flow[Attempt | Json]:
     body = {**body, "has_settle": True}
     has_reconciled = False
     while True:

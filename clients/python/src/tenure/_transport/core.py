@@ -454,6 +454,7 @@ class Core:
             reply: object = None
             if not self.cluster and len(self.members) > 1:
                 reply = yield from self._choose(remaining / 2)
+                remaining = retries.time_left()
 
             member = self.member
             has_left = None if follows is None else follows.departure_check(member)
@@ -465,8 +466,9 @@ class Core:
                 reason = yield from self._recheck(member, probe_timeout)
                 if reason:
                     reply = NoResponse(reason, sent=False, is_outage=False)
+                remaining = retries.time_left()
 
-            timeout = min(retries.time_left(), retries.try_timeout())
+            timeout = min(remaining, retries.try_timeout())
             if lease is not None:
                 lease.check()
                 timeout = min(timeout, max(lease.left(), 1.0))
