@@ -154,7 +154,7 @@ const TABLES = {
       ...found,
       key: (sequence) => sequence.name,
       columns: [["Sequence", (sequence) => link("sequence", sequence.name)], numberColumn("Next number", "next")],
-      empty: [h("p", {}, "No sequences yet. Try:"), shell(command("counter next", [], ["invoices"]))],
+      empty: [h("p", {}, "No sequences yet. Try:"), shell(command("counter next", [], ["order-ids"]))],
     }),
   pools: (found, route) =>
     namedList("pools", route, {

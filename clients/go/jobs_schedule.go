@@ -23,6 +23,14 @@ type ScheduleInfo struct {
 	Paused   bool        // ticks are skipped until Resume
 	State    string      // ok, paused, refused, late, failing, missed, waiting or overlapping
 	Next     []time.Time // the next five ticks; empty while it is paused
+	// Missed has the missed ticks that were neither run nor dismissed, oldest first.
+	Missed []MissedTicks `json:"-"`
+}
+
+// MissedTicks is a range of consecutive ticks that have not run.
+type MissedTicks struct {
+	First, Last time.Time
+	Count       int
 }
 
 type scheduleOption Fields
@@ -65,7 +73,12 @@ func (s Schedule) Get(ctx context.Context) (ScheduleInfo, error) {
 	var reply struct {
 		Schedule struct {
 			ScheduleInfo
-			Ticks []json.Number `json:"next_unix_ms"`
+			Ticks  []json.Number `json:"next_unix_ms"`
+			Ranges []struct {
+				First int64 `json:"first_unix_ms,string"`
+				Last  int64 `json:"last_unix_ms,string"`
+				Count int   `json:"count,string"`
+			} `json:"missed"`
 		}
 	}
 	err := s.client.Read(ctx, "schedules:get", Fields{"name": s.name}, &reply)
@@ -73,6 +86,9 @@ func (s Schedule) Get(ctx context.Context) (ScheduleInfo, error) {
 	for _, tick := range reply.Schedule.Ticks {
 		ms, _ := tick.Int64()
 		info.Next = append(info.Next, time.UnixMilli(ms))
+	}
+	for _, r := range reply.Schedule.Ranges {
+		info.Missed = append(info.Missed, MissedTicks{time.UnixMilli(r.First), time.UnixMilli(r.Last), r.Count})
 	}
 	return info, err
 }
@@ -90,6 +106,31 @@ func (s Schedule) Run(ctx context.Context) (id string, err error) {
 	err = s.change(ctx, "run", &reply)
 	return reply.Job.ID, err
 }
+
+// RunAt runs one of the missed ticks, once, and returns the id of its job. That has the tick's time
+// and effect key, and the calendar does not move. It returns ErrConflict if the tick is not listed
+// as missed. Only the test server accepts a future time.
+func (s Schedule) RunAt(ctx context.Context, tick time.Time) (id string, err error) {
+	return s.runTick(ctx, tick, false)
+}
+
+// ForceRunAt is RunAt for any past tick. Its job may have run before.
+func (s Schedule) ForceRunAt(ctx context.Context, tick time.Time) (id string, err error) {
+	return s.runTick(ctx, tick, true)
+}
+
+func (s Schedule) runTick(ctx context.Context, tick time.Time, force bool) (string, error) {
+	if tick.UnixMilli() < 0 {
+		return "", invalid("the time of the tick is not set")
+	}
+	var reply struct{ Job struct{ ID string } }
+	body := Fields{"name": s.name, "at_unix_ms": tick.UnixMilli(), "force": force}
+	err := s.client.Change(ctx, "schedules:run", body, &reply)
+	return reply.Job.ID, err
+}
+
+// Dismiss gives up all missed ticks. It returns ErrNotFound if the schedule does not exist.
+func (s Schedule) Dismiss(ctx context.Context) error { return s.change(ctx, "dismiss", nil) }
 
 // Delete deletes the schedule, but not its jobs. It succeeds even if the schedule does not exist.
 func (s Schedule) Delete(ctx context.Context) error { return s.change(ctx, "delete", nil) }

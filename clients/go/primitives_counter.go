@@ -59,8 +59,8 @@ func (c Counter) Set(ctx context.Context, value int64) error {
 	return c.client.Change(ctx, "counters:set", Fields{"name": c.name, "value": value}, nil)
 }
 
-// Next takes count numbers from a sequence, such as invoice numbers, and returns the first. No
-// other caller gets them. If a caller dies, its numbers remain unused.
+// Next takes count numbers from a sequence, such as order ids, and returns the first. No other
+// caller gets them. If a caller dies, its numbers remain unused, so a sequence has gaps.
 func (c *Client) Next(ctx context.Context, sequence string, count int) (first uint64, err error) {
 	var reply struct {
 		First uint64 `json:"first,string"`

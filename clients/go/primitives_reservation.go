@@ -11,10 +11,11 @@ import (
 )
 
 const (
-	// takeWait is how long Take waits while a Reserve with its key holds units.
-	takeWait = 20 * time.Second
 	// expiryMargin is the time that a repeat allows for the server to expire a dead process's hold.
 	expiryMargin = 5 * time.Second
+	// decisionMargin is the time that a program has for Confirm or Cancel after its work has ended,
+	// before the hold is logged as undecided.
+	decisionMargin = time.Second
 )
 
 // Reservation holds units of a pool, such as seats while their buyer pays.
@@ -25,7 +26,7 @@ type Reservation struct {
 	key, effectKey string
 	id, token      uint64
 	lease          *workLease
-	stopRenewals   func()
+	stopRenewals   func() // called by Confirm and Cancel
 	closeHold      func() // nil if an earlier call has confirmed the units
 
 	isConfirming atomic.Bool // Confirm was called, even if it failed
@@ -33,7 +34,8 @@ type Reservation struct {
 }
 
 // Renew says whether a hold is renewed, which is the default. With Renew(false), it ends after its
-// TTL, like a cart that is kept for ten minutes.
+// TTL, like a cart that is kept for ten minutes. Give a cart an IdempotencyKey, so that any process
+// can use Pool.Confirm.
 type Renew bool
 
 func (r Renew) apply(o *options) error {
@@ -43,87 +45,16 @@ func (r Renew) apply(o *options) error {
 
 func (Renew) forReserve() {}
 
-// Pool is a set of equal units that can be reserved, such as seats.
-type Pool struct {
-	client *Client
-	name   string
-}
-
-// Pool returns the pool with this name, which need not exist yet.
-func (c *Client) Pool(name string) Pool { return Pool{c, name} }
-
-// Create creates the pool with size units. If the name is taken, it returns ErrConflict.
-func (p Pool) Create(ctx context.Context, size int) error {
-	return p.client.Change(ctx, "pools:create", Fields{"name": p.name, "capacity": size}, nil)
-}
-
-// Restock adds units to the pool, or returns ErrNotFound if it does not exist. Each call adds them
-// again, so use GiveBack to return the units of an order.
-func (p Pool) Restock(ctx context.Context, quantity int) error {
-	return p.client.Change(ctx, "pools:restock", Fields{"name": p.name, "quantity": quantity}, nil)
-}
-
-// Available returns how many units are free now, or ErrNotFound if the pool does not exist.
-func (p Pool) Available(ctx context.Context) (int, error) {
-	var reply struct {
-		Pool struct {
-			Available int `json:"available,string"`
-		}
-	}
-	err := p.client.Read(ctx, "pools:get", Fields{"name": p.name}, &reply)
-	return reply.Pool.Available, err
-}
-
-// Take takes units out of the pool, once for each key, such as an order id. It returns true if the
-// key has its units, even from an earlier call. It returns false if too few are free, or if the key
-// has given them back. After an error, repeat the call.
-//
-// While a Reserve with the same key holds units, Take waits for up to 20 s, and then returns
-// ErrInFlight.
-func (p Pool) Take(ctx context.Context, key Key, quantity int, options ...TakeOption) (_ bool, err error) {
-	defer observeFailure(ctx, &err)
-	ctx = unobserved(ctx)
-	o, err := collect(options)
-	if err != nil {
-		return false, err
-	}
-	text, err := KeyText(key)
-	if err != nil {
-		return false, err
-	}
-
-	body := o.fields.with(Fields{"pool": p.name, "quantity": quantity, "key": text, "confirm": true})
-	err = retryWhileInFlight(ctx, takeWait, func() error {
-		if err := handlerOf(ctx).check(); err != nil {
-			return err
-		}
-		return p.client.Change(ctx, "reservations:reserve", body, nil)
-	})
-	if isAny(err, ErrHeld, ErrConflict) {
-		return false, nil
-	}
-	return err == nil, withCallName("take", err)
-}
-
-// GiveBack returns the units that a key has taken. A repeat changes nothing. It returns ErrNotFound
-// if the key has taken none, or if its KeyRetention has passed.
-func (p Pool) GiveBack(ctx context.Context, key Key, quantity int) error {
-	text, err := KeyText(key)
-	if err != nil {
-		return err
-	}
-	return p.client.Change(ctx, "pools:return", Fields{"name": p.name, "quantity": quantity, "key": text}, nil)
-}
-
 // Reserve holds units of a pool until Confirm or Cancel. If too few are left, it returns ErrHeld
 // at once, or waits as long as Wait allows.
 //
 // The hold is renewed until ctx ends. With the context of a Worker, Once or Idempotent, it is
 // renewed until that work returns instead. Renewals also end if the Reservation is garbage
-// collected. The units then return to the pool after the TTL.
+// collected. The client then logs a warning, and the units return to the pool after the TTL.
 //
 // A repeat with the same IdempotencyKey depends on the first reservation:
 //   - While that is open, the repeat waits for up to Wait + TTL + 5 s, and then gets ErrInFlight.
+//     With Renew(false), it does not wait for the TTL.
 //   - After Confirm, it takes no units, and gets a Reservation that is already Confirmed.
 //   - After GiveBack, it gets ErrConflict.
 //   - After Cancel or an expiry, it reserves again.
@@ -143,8 +74,14 @@ func (c *Client) Reserve(
 		o.wait = waitMax // only waits under a session may exceed waitMax
 	}
 
+	// A renewed hold may belong to a dead process. One with a fixed time is meant to stay.
+	limit := o.wait + expiryMargin
+	if !o.isFixed {
+		limit += o.ttl
+	}
+
 	var reservation *Reservation
-	err = retryWhileInFlight(ctx, o.wait+o.ttl+expiryMargin, func() (err error) {
+	err = retryWhileInFlight(ctx, limit, func() (err error) {
 		reservation, err = c.reserve(ctx, pool, quantity, o)
 		return err
 	})
@@ -243,8 +180,28 @@ func (r *Reservation) startRenewals(ctx, life context.Context) error {
 	renew := func(timeout time.Duration) (time.Duration, error) {
 		return ttl, c.once(life, timeout, c.renewals, "reservations:extend", extension, nil)
 	}
-	r.stopRenewals = r.lease.keep(workLifetime(ctx), renew, func(error) {})
-	runtime.AddCleanup(r, func(stop func()) { stop() }, r.stopRenewals)
+	stop := r.lease.keep(workLifetime(ctx), renew, func(error) {})
+
+	// A hold that is given up without a decision may be a paid seat whose Confirm was forgotten.
+	pool, key, lease := r.pool, r.key, r.lease
+	var isSettled atomic.Bool
+	giveUp := func() {
+		if !lease.isReporting.Load() && !isSettled.Swap(true) {
+			c.log.Warn("tenure: a reservation has ended without Confirm or Cancel, so its units will be free again",
+				"pool", pool, "key", key)
+		}
+	}
+	unregister := context.AfterFunc(unobserved(workLifetime(ctx)), func() { time.AfterFunc(decisionMargin, giveUp) })
+
+	r.stopRenewals = func() {
+		isSettled.Store(true)
+		unregister()
+		stop()
+	}
+	runtime.AddCleanup(r, func(stop func()) {
+		giveUp()
+		stop()
+	}, r.stopRenewals)
 	return nil
 }
 
@@ -319,8 +276,13 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 	c := r.client
 	// All tries share an id, which the server remembers for longer than a confirmed hold.
 	id, done := c.changeIDs.begin()
+	body := r.ref()
+	if r.key != "" {
+		// With the key, the server recognises the sale even after it has forgotten the hold.
+		body = body.with(Fields{"key": r.key, "quantity": r.quantity})
+	}
 	confirm := func(ctx context.Context) error {
-		err := c.do(unscoped(ctx), request{call: "reservations:confirm", body: r.ref(), id: &id}, nil)
+		err := c.do(unscoped(ctx), request{call: "reservations:confirm", body: body, id: &id}, nil)
 		if err == nil {
 			r.isConfirmed.Store(true)
 		}

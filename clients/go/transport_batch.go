@@ -46,8 +46,10 @@ func isQuick(call string, body Fields, size int) bool {
 		"locks:acquire", "locks:release", "locks:publish", "locks:get",
 		"idempotency:begin", "idempotency:complete", "idempotency:fail",
 		"queues:enqueue", "queues:ack", "queues:nack", "counters:add", "counters:set", "counters:get",
-		"sequences:next", "reservations:reserve", "reservations:confirm", "reservations:cancel":
+		"sequences:next", "reservations:reserve":
 		return size <= batchBodyMax && body["wait_ms"] == nil && body["forever"] == nil
+	case "reservations:confirm", "reservations:cancel":
+		return body["id"] != nil // with only a key, the call may wait for the record store
 	}
 	return false
 }

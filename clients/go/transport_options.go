@@ -18,6 +18,11 @@ type (
 		option
 		forLock()
 	}
+	// PoolOption is an option of Pool.Create: IfAbsent or KeyRetention.
+	PoolOption interface {
+		option
+		forPool()
+	}
 	// TakeOption is an option of Take: KeyRetention.
 	TakeOption interface {
 		option
@@ -171,8 +176,8 @@ func (Retention) forQueue()    {}
 func (Retention) forSchedule() {}
 
 // KeyRetention is how long a key stays used after its job, reservation or request has ended: from a
-// minute to 100 years, by default 7 days. If Idempotent no longer has the response, a retry gets
-// 409 and does not run.
+// minute to 100 years, by default 7 days. For a reservation, the default is that of its pool. If
+// Idempotent no longer has the response, a retry gets 409 and does not run.
 type KeyRetention time.Duration
 
 func (k KeyRetention) apply(o *options) error {
@@ -185,3 +190,4 @@ func (KeyRetention) forSchedule() {}
 func (KeyRetention) forJob()      {}
 func (KeyRetention) forReserve()  {}
 func (KeyRetention) forTake()     {}
+func (KeyRetention) forPool()     {}

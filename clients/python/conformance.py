@@ -1104,7 +1104,40 @@ def next_event(watch: tenure.Watch, a: Args) -> Any:
 
 def get_schedule(a: Args) -> Any:
     info = client_of(a).schedule(a["name"]).get()
-    return {name: getattr(info, name, None) for name in ("calendar", "queue", "paused")}
+    if info is None:
+        return {"calendar": None}
+    missed = [
+        {"first": unix_ms(it.first), "last": unix_ms(it.last), "count": it.count}
+        for it in info.missed
+    ]
+    names = ("calendar", "queue", "paused", "state")
+    return {"missed": missed, **{name: getattr(info, name) for name in names}}
+
+
+def unix_ms(at: datetime) -> int:
+    return round(at.timestamp() * 1000)
+
+
+def run_tick(a: Args) -> Any:
+    at = datetime.fromtimestamp(a["at_unix_ms"] / 1000, UTC)
+    return {"id": client.schedule(a["name"]).run(at=at, force=a.get("force", False))}
+
+
+def create_pool(a: Args) -> Any:
+    retention = a["key_retention_ms"] / 1000 if "key_retention_ms" in a else None
+    if_absent = a.get("if_absent", False)
+    client.pool(a["name"]).create(a["size"], if_absent=if_absent, key_retention=retention)
+
+
+def reservation_fields(info: tenure.ReservationInfo | None) -> Args:
+    if info is None:
+        return {"state": None}
+    return {**vars(info), "remaining_ms": round(info.remaining * 1000)}
+
+
+def list_sales(a: Args) -> Any:
+    sales = client.pool(a["pool"]).sales()
+    return {"listed": [reservation_fields(it) for it in sales.listed], "unlisted": sales.unlisted}
 
 
 def find(a: Args) -> Any:
@@ -1135,7 +1168,16 @@ CALLS: dict[str, Callable[[Args], Any]] = {
     "follow.service": follow_service,
     "follow.leader": follow_leader,
     "read": lambda a: client.read(a["path"], a["body"]),
-    "pool": lambda a: client.pool(a["name"]).create(a["size"]),
+    "pool": create_pool,
+    "pool.resize": lambda a: client.pool(a["pool"]).resize(a["size"]),
+    "pool.reservation": lambda a: reservation_fields(client.pool(a["pool"]).reservation(a["key"])),
+    "pool.confirm": lambda a: client.pool(a["pool"]).confirm(a["key"], a["amount"]),
+    "pool.cancel": lambda a: client.pool(a["pool"]).cancel(a["key"]),
+    "pool.extend": lambda a: client.pool(a["pool"]).extend(a["key"], a["ttl_ms"] / 1000),
+    "pool.give_back": lambda a: client.pool(a["pool"]).give_back(
+        a["key"], a["amount"], refund=a.get("refund")
+    ),
+    "pool.sales": list_sales,
     "pool.take": lambda a: {"taken": client.pool(a["pool"]).take(a["key"], a.get("amount", 1))},
     "pool.restock": lambda a: client.pool(a["pool"]).restock(a["amount"]),
     "reserve": reserve,
@@ -1154,6 +1196,8 @@ CALLS: dict[str, Callable[[Args], Any]] = {
     "schedule.pause": lambda a: client.schedule(a["name"]).pause(),
     "schedule.resume": lambda a: client.schedule(a["name"]).resume(),
     "schedule.run": lambda a: {"id": client.schedule(a["name"]).run()},
+    "schedule.run_at": run_tick,
+    "schedule.dismiss": lambda a: client.schedule(a["name"]).dismiss(),
     "schedule.delete": lambda a: client.schedule(a["name"]).delete(),
     "register": lambda a: client.registry().register(**keywords(a)),
     "find": find,

@@ -253,7 +253,15 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
 
   "schedule.put": ({ name, calendar, queue, body, time_zone: timeZone, no_overlap: noOverlap, grace_ms, priority }) =>
     client.schedule(name).put(calendar, queue, body, { timeZone, noOverlap, grace: ms(grace_ms), priority }),
-  "schedule.get": async ({ name, namespace }) => (await clientIn(namespace).schedule(name).get()) ?? { calendar: null },
+  "schedule.get": async ({ name, namespace }) => {
+    const info = await clientIn(namespace).schedule(name).get();
+    const missed = info?.missed.map(({ first, last, count }) => ({ first: +first, last: +last, count }));
+    return info ? { ...info, missed } : { calendar: null };
+  },
+  "schedule.dismiss": ({ name }) => client.schedule(name).dismiss(),
+  "schedule.run_at": async ({ name, at_unix_ms, force }) => ({
+    id: await client.schedule(name).run({ at: new Date(at_unix_ms), force }),
+  }),
   "schedule.pause": ({ name }) => client.schedule(name).pause(),
   "schedule.resume": ({ name }) => client.schedule(name).resume(),
   "schedule.delete": ({ name }) => client.schedule(name).delete(),
@@ -282,7 +290,19 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "follow.seen": (_, { values }: Followed) => ({ values }),
   read: ({ path, body }) => client.read(path, body),
 
-  pool: ({ name, size }) => client.pool(name).create(size),
+  pool: ({ name, size, if_absent, key_retention_ms }) =>
+    client.pool(name).create(size, { ifAbsent: if_absent, keyRetention: ms(key_retention_ms) }),
+  "pool.resize": ({ pool, size }) => client.pool(pool).resize(size),
+  "pool.reservation": async ({ pool, key }) => {
+    const info = await client.pool(pool).reservation(key);
+    return info ? { ...info, remaining_ms: info.remainingMs, effect_key: info.effectKey } : { state: null };
+  },
+  "pool.confirm": ({ pool, key, amount }) => client.pool(pool).confirm(key, { quantity: amount }),
+  "pool.cancel": ({ pool, key }) => client.pool(pool).cancel(key),
+  "pool.extend": ({ pool, key, ttl_ms }) => client.pool(pool).extend(key, `${ttl_ms as number}ms`),
+  "pool.give_back": ({ pool, key, amount, refund }) =>
+    client.pool(pool).giveBack(key, { quantity: amount, ...(refund && { refund }) }),
+  "pool.sales": ({ pool }) => client.pool(pool).sales(),
   "pool.take": async ({ pool, key, amount }) => ({ taken: await client.pool(pool).take(key, { quantity: amount }) }),
   "pool.restock": ({ pool, amount }) => client.pool(pool).restock(amount),
   reserve: ({ pool, amount, ttl_ms, key, renew }) =>

@@ -72,22 +72,35 @@ func TestALockKeepsOthersOutAndItsTokenGrows(t *testing.T) {
 	}
 }
 
-func buySeat(ctx context.Context, client *tenure.Client, bank *provider, order string) error {
+func buySeat(ctx context.Context, client *tenure.Client, bank *provider, order string) (string, error) {
 	pay := bank.pay
 
 	seat, err := client.Reserve(ctx, "concert", 1, tenure.IdempotencyKey(order))
-	if err != nil {
-		return err
+	if refused, ok := errors.AsType[*tenure.RefusedError](err); ok && refused.Facts["state"] == "returned" {
+		return "declined", nil
+	} else if errors.Is(err, tenure.ErrHeld) || errors.Is(err, tenure.ErrConflict) {
+		return "sold out", nil
+	} else if err != nil {
+		return "", err
 	}
 	if err := seat.Confirm(ctx); err != nil {
-		return err
+		return "", err
 	}
 
 	_, err = pay(ctx, order, seat.EffectKey())
 	if errors.Is(err, ErrDeclined) {
-		return seat.GiveBack(ctx)
+		return "declined", seat.GiveBack(ctx)
+	} else if err != nil {
+		return "", err
 	}
-	return err
+	return "paid", nil
+}
+
+func wantsOrder(t *testing.T, client *tenure.Client, bank *provider, order, expected string) {
+	t.Helper()
+	outcome, err := buySeat(t.Context(), client, bank, order)
+	check(t, err)
+	wantsEqual(t, outcome, expected)
 }
 
 func TestAnOrderWithAnUnknownOutcomeKeepsItsSeatAndItsEffectKey(t *testing.T) {
@@ -95,9 +108,10 @@ func TestAnOrderWithAnUnknownOutcomeKeepsItsSeatAndItsEffectKey(t *testing.T) {
 	check(t, client.Pool("concert").Create(ctx, 1))
 	bank := &provider{errs: []error{errNoReply}}
 
-	wantsError(t, buySeat(ctx, client, bank, "order-ann"), errNoReply)
-	wantsError(t, buySeat(ctx, client, bank, "order-bob"), tenure.ErrHeld)
-	check(t, buySeat(ctx, client, bank, "order-ann"))
+	_, err := buySeat(ctx, client, bank, "order-ann")
+	wantsError(t, err, errNoReply)
+	wantsOrder(t, client, bank, "order-bob", "sold out")
+	wantsOrder(t, client, bank, "order-ann", "paid")
 
 	wantsOneKeyTwice(t, bank.keys...)
 }
@@ -106,7 +120,8 @@ func TestADeclinedOrderGivesItsSeatBack(t *testing.T) {
 	ctx, client, _ := start(t)
 	check(t, client.Pool("concert").Create(ctx, 1))
 
-	check(t, buySeat(ctx, client, &provider{errs: []error{ErrDeclined}}, "order-ann"))
+	wantsOrder(t, client, &provider{errs: []error{ErrDeclined}}, "order-ann", "declined")
+	wantsOrder(t, client, &provider{}, "order-ann", "declined")
 
 	available, err := client.Pool("concert").Available(ctx)
 	check(t, err)

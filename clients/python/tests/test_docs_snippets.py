@@ -27,7 +27,6 @@ from pages import (
     MIDDLEWARE,
     ONCE,
     README,
-    RESERVATIONS,
     RULES,
     STEPS,
     example,
@@ -205,33 +204,6 @@ def test_an_asyncio_program_writes_only_if_it_gets_the_lock() -> None:
 
     report = tenure.get("report")
     assert report and report.text == "done"
-
-
-def order_a_seat(order: str, pay: Mock) -> None:
-    run_example(RESERVATIONS, "tenure.reserve", order=order, pay=pay, CardError=CardError)
-
-
-def test_an_order_keeps_its_one_seat_through_a_timeout_and_a_repeat() -> None:
-    tenure.pool("concert").create(1)
-    pay = Mock(side_effect=[TimeoutError(), "receipt"])
-    with pytest.raises(TimeoutError):
-        order_a_seat("ada", pay)
-
-    with pytest.raises(tenure.HeldError):
-        order_a_seat("bob", pay)
-    order_a_seat("ada", pay)
-
-    first, second = pay.call_args_list
-    assert first == second
-    assert tenure.pool("concert").available() == 0
-
-
-def test_a_declined_order_gives_its_seat_back() -> None:
-    tenure.pool("concert").create(1)
-
-    order_a_seat("ada", Mock(side_effect=CardError()))
-
-    assert tenure.pool("concert").available() == 1
 
 
 # Enqueueing jobs.

@@ -18,7 +18,8 @@ import { once, type Once, ONCE_OPTIONS, type OnceOptions } from "./once/once.js"
 import type { Attempt } from "./once/record.js";
 import { isPlainObject } from "./once/results.js";
 import { refuseMissingConditions } from "./primitives/conditions.js";
-import { Counter, Pool } from "./primitives/counters-and-pools.js";
+import { Counter } from "./primitives/counter.js";
+import { Pool } from "./primitives/pool.js";
 import { FOLLOW_OPTIONS, type Follower, type FollowOptions } from "./primitives/follower.js";
 import {
   DELETE_OPTIONS,

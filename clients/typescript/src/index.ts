@@ -56,7 +56,14 @@ export {
   type SettledResponse,
   storeAfter,
 } from "./web/middleware.js";
-export { Counter, Pool } from "./primitives/counters-and-pools.js";
+export { Counter } from "./primitives/counter.js";
+export {
+  type CreatePoolOptions,
+  type GiveBackOptions,
+  Pool,
+  type ReservationInfo,
+  type Sales,
+} from "./primitives/pool.js";
 export type { Once, OnceOptions } from "./once/once.js";
 export type { IdempotencyKey } from "./once/keys.js";
 export {
@@ -72,7 +79,7 @@ export type { Health, Registration } from "./primitives/registration.js";
 export { pickInstance, type RegisterOptions, type Registry } from "./primitives/registry.js";
 export type { ServiceInstance } from "./primitives/instances.js";
 export { Reservation, type ReserveOptions } from "./primitives/reservation.js";
-export type { Schedule, ScheduleInfo, ScheduleOptions } from "./jobs/schedule.js";
+export type { MissedTicks, RunOptions, Schedule, ScheduleInfo, ScheduleOptions } from "./jobs/schedule.js";
 export { Session, type SessionOptions } from "./leases/session.js";
 export { Settings, type SettingsOptions } from "./primitives/settings.js";
 export type { Settlement, UnknownAttempt } from "./once/settle.js";

@@ -17,7 +17,9 @@ import Stripe from "stripe";
 import {
   Client,
   effectKey,
+  ConflictError,
   FailedError,
+  HeldError,
   type Handler,
   type Job,
   pickInstance,
@@ -75,7 +77,16 @@ async function setUp(t: TestContext) {
 
   const printed: string[] = [];
   const console = { log: (...words: unknown[]) => printed.push(words.join(" ")) };
-  const names = { client, console, CardError, FailedError, retryableIfRefused, stopSignal: () => stop.signal };
+  const names = {
+    client,
+    console,
+    CardError,
+    ConflictError,
+    FailedError,
+    HeldError,
+    retryableIfRefused,
+    stopSignal: () => stop.signal,
+  };
 
   const startWorker = (queue: string, handler: Handler) => void client.worker(queue, { signal: stop.signal }, handler);
   return { server, client, printed, names, stop: () => stop.abort(), startWorker };
@@ -197,20 +208,21 @@ describe("the guides to locks and reservations", () => {
     const pay = stub(timeOut, () => "receipt");
 
     await assert.rejects(run(reserve, { ...names, pay, order: "48" }), { name: "TimeoutError" });
-    await assert.rejects(run(reserve, { ...names, pay, order: "49" }), { name: "HeldError" });
-    await run(reserve, { ...names, pay, order: "48" });
+    assert.equal(await run(reserve, { ...names, pay, order: "49" }), "sold out");
+    assert.equal(await run(reserve, { ...names, pay, order: "48" }), "paid");
 
     const key = pay.calls[0]?.[1];
     assert.match(key, /^\w+$/);
     assert.deepEqual(pay.calls.flat(), ["48", key, "48", key]);
   });
 
-  test("a declined card gives its seat back", async (t) => {
+  test("a declined card gives its seat back, and a repeat reports the decline", async (t) => {
     const { names, client } = await setUp(t);
     await client.pool("concert").create(1);
 
-    await run(reserve, { ...names, pay: decline, order: "48" });
+    const buy = () => run(reserve, { ...names, pay: decline, order: "48" });
 
+    assert.deepEqual([await buy(), await buy()], ["declined", "declined"]);
     assert.equal(await client.pool("concert").available(), 1);
   });
 });

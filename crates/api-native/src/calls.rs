@@ -55,6 +55,9 @@ pub(crate) fn plan(
     let namespace = namespace(context, &envelope.namespace)?;
     let mut request = request_id(envelope.request.as_ref(), caller)?;
     call.prepare().map_err(to_error)?;
+    if let Call::ScheduleRun(run @ v1::ScheduleRunRequest { at_unix_ms: Some(_), .. }) = call {
+        return Ok(schedules::plan_tick(context, namespace, request, run));
+    }
 
     // A waiting call is identified by its request id. If the client sent none, let the call adapt
     // to that, with a random id and the time until the caller's deadline.

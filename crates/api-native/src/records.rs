@@ -2,8 +2,8 @@
 //! store. The replies to writes need nothing here, because the member completes them itself.
 
 use tenure_machine::{
-    FinishedRecord, NameHash, NamespaceId, Query, QueryContext, QueryReply, RecordRef, RuleError,
-    RuleErrorCode, StoreQuery, file_of_page,
+    FinishedRecord, NameHash, NamespaceId, Query, QueryContext, QueryReply, RecordList, RecordRef,
+    RuleError, RuleErrorCode, StoreQuery, file_of_page, finish_sales_page,
 };
 use tenure_runtime::driver::handle::with_query_context;
 use tenure_runtime::record_store::TRIES_MAX;
@@ -124,12 +124,11 @@ impl Reader<'_> {
                 *record = Box::pin(self.resolve(std::mem::take(record))).await?;
             }
             (Query::IdempotencyList(request), QueryReply::IdempotencyList(page)) => {
-                // Fill the page from one file after another, with a limit on the disk reads.
-                for _ in 0..FILES_PER_PAGE {
-                    let Some(file) = file_of_page(request, page) else { break };
-                    *page = Box::pin(self.extend_page(request.clone(), std::mem::take(page), file))
-                        .await?;
-                }
+                Box::pin(self.fill_page(request, page)).await?;
+            }
+            (Query::PoolSales(request), QueryReply::PoolSales(page)) => {
+                Box::pin(self.fill_page(request, page)).await?;
+                finish_sales_page(page);
             }
             (Query::Search(request), QueryReply::Search(page)) => {
                 let request = request.clone();
@@ -173,12 +172,25 @@ impl Reader<'_> {
         .await
     }
 
-    async fn extend_page(
+    /// Fills a page from one file after another, with a limit on the disk reads.
+    async fn fill_page<L: RecordList>(
         &self,
-        list: v1::IdempotencyListRequest,
-        page: v1::IdempotencyListReply,
+        list: &L,
+        page: &mut L::Reply,
+    ) -> Result<(), ReadError> {
+        for _ in 0..FILES_PER_PAGE {
+            let Some(file) = file_of_page(list, page) else { break };
+            *page = self.extend_page(list.clone(), std::mem::take(page), file).await?;
+        }
+        Ok(())
+    }
+
+    async fn extend_page<L: RecordList>(
+        &self,
+        list: L,
+        page: L::Reply,
         file: u64,
-    ) -> Result<v1::IdempotencyListReply, ReadError> {
+    ) -> Result<L::Reply, ReadError> {
         let (wanted, list, page) = self
             .read(None, move |state| Ok((state.store_query_of_page(&list, &page), list, page)))
             .await?;

@@ -1,12 +1,19 @@
-//! Adds the upcoming ticks (run times) of schedules to responses. The state machine stores at most
-//! the next tick, because only the server evaluates calendars.
+//! Evaluates calendars for the state machine, which only knows ticks as numbers: it adds the
+//! upcoming ticks (run times) to responses, and finds the tick that a caller wants to run.
 
 use tenure_cron::Calendar;
-use tenure_machine::QueryReply;
+use tenure_machine::{
+    Call, LoggedCall, NamespaceId, Op, QueryReply, RequestId, Schedule, ServerInput, TickPosition,
+    Txn,
+};
 use tenure_runtime::clock::unix_ms;
+use tenure_runtime::driver::handle::Request;
+use tenure_runtime::limits::offload::run_blocking;
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
-use crate::{ApiError, invalid_field};
+use crate::sessions::query;
+use crate::{ApiError, PendingState, Plan, ResponseEncoder, invalid_field};
 
 /// The number of upcoming run times in the response for a single schedule.
 const TICKS: usize = 5;
@@ -16,6 +23,58 @@ pub(crate) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, ApiEr
     let calendar = Calendar::read(&put.calendar, &put.time_zone)
         .map_err(|error| invalid_field(error.field, error.reason))?;
     Ok(calendar.ticks_after(unix_ms(), TICKS).into())
+}
+
+/// Plans the run of one tick. The state machine decides whether it may run, so that a retry gets
+/// the first response.
+pub(crate) fn plan_tick(
+    context: &Context,
+    namespace: NamespaceId,
+    request: Option<RequestId>,
+    run: v1::ScheduleRunRequest,
+) -> Plan {
+    let context = context.clone();
+    Plan::Pending(Box::pin(async move {
+        let name = run.name.clone();
+        let schedule = query(&context, Consistency::Linearizable, move |view| {
+            view.machine.object::<Schedule>(namespace, name.as_bytes()).cloned()
+        });
+
+        let at = run.at_unix_ms();
+        let position = schedule.await?.and_then(|it| run_blocking(|| position_of(&it, at)));
+        let server_input = ServerInput::Tick(TickPosition {
+            may_be_future: context.settings.is_test_server,
+            ..position.unwrap_or_default()
+        });
+
+        let op = Op::Call(Box::new(LoggedCall { call: Call::ScheduleRun(run), server_input }));
+        let txn = Txn { namespace, request, ..Txn::of(op) };
+        Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(PendingState::Empty)))
+    }))
+}
+
+/// Where a time lies among the missed ticks of a schedule, or else in its calendar.
+fn position_of(schedule: &Schedule, at: u64) -> Option<TickPosition> {
+    let Some(range) = schedule.missed_range_at(at) else {
+        // The past ticks of an interval depend on its pauses, so any time may have been one.
+        let calendar = Calendar::read(&schedule.plan.calendar, &schedule.plan.time_zone).ok()?;
+        let next = calendar.next_after(at.saturating_sub(1))?;
+        let is_tick = calendar.is_interval() || next == at;
+        return Some(TickPosition { is_tick, next, ..TickPosition::default() });
+    };
+
+    let calendar = Calendar::read(&range.calendar, &range.time_zone).ok()?;
+    let first = range.ticks.first;
+    let tick = calendar.last_until(first, at);
+    let just_before = at.saturating_sub(1);
+    Some(TickPosition {
+        is_tick: tick == at,
+        is_listed: true,
+        may_be_future: false,
+        previous: calendar.last_until(first, just_before),
+        next: calendar.next_after(tick)?,
+        offset: range.offset + calendar.count_until(first, just_before),
+    })
 }
 
 /// Adds the upcoming run times to each schedule in a response.
@@ -37,6 +96,14 @@ pub(crate) fn with_next(mut found: QueryReply) -> QueryReply {
 }
 
 fn fill(schedule: &mut v1::Schedule, count: usize) {
+    for missed in schedule.missed.iter_mut().filter(|missed| missed.count == 0) {
+        if let Ok(calendar) = Calendar::read(&missed.calendar, &missed.time_zone) {
+            let first = missed.first_unix_ms;
+            missed.last_unix_ms = calendar.last_until(first, missed.last_unix_ms);
+            missed.count = run_blocking(|| calendar.count_until(first, missed.last_unix_ms));
+        }
+    }
+
     let ticks = &mut schedule.next_unix_ms;
     if schedule.paused || ticks.len() == count {
         return;

@@ -30,8 +30,8 @@ use tenure_machine::{NextChange, pretend_next_release};
 use crate::arguments::verbs;
 use crate::commands::{
     access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock,
-    log, member, migrate, namespace, once, pool, queue, relay, reserve, restore, serve, service,
-    session, simulate, status, tour, watch, znode,
+    log, member, migrate, namespace, once, pool, queue, relay, reserve, restore, schedule, serve,
+    service, session, simulate, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -65,8 +65,8 @@ enum CliCommand {
     #[command(subcommand, after_help = job::EXAMPLES)]
     Job(job::JobCommand),
     /// Add jobs at certain times
-    #[command(subcommand, after_help = queue::SCHEDULE_EXAMPLES)]
-    Schedule(queue::ScheduleCommand),
+    #[command(subcommand, after_help = schedule::EXAMPLES)]
+    Schedule(schedule::ScheduleCommand),
     /// Turn the rows of a database's outbox into jobs (preview)
     Relay(relay::RelayArgs),
     /// Hold units of a limited pool, such as seats
@@ -488,7 +488,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Call(args) => block_on_calls(common, call::run(common, args)),
         CliCommand::Queue(args) => block_on_calls(common, queue::run(common, args)),
         CliCommand::Job(args) => block_on_calls(common, job::run(common, args)),
-        CliCommand::Schedule(args) => block_on_calls(common, queue::schedule(common, args)),
+        CliCommand::Schedule(args) => block_on_calls(common, schedule::run(common, args)),
         CliCommand::Reserve(args) => block_on_calls(common, reserve::run(common, args)),
         CliCommand::Pool(args) => block_on_calls(common, pool::run(common, args)),
         CliCommand::Get(args) => block_on_calls(common, kv::get(common, args)),

@@ -405,9 +405,37 @@ impl Driver {
             "follow.wait" => Ok(json!({"value": self.follower(call)?.changed().await})),
             "follow.seen" => Ok(json!({"values": self.follower(call)?.seen()})),
             "read" => read(&client, args).await,
-            "pool" => {
-                client.pool(text("name")).create(number("size")).await?;
-                Ok(json!({}))
+            "pool" if args["if_absent"] == true => {
+                let pool = client.pool(text("name"));
+                pool.create_if_absent(number("size")).await?;
+                done(pool.set_key_retention(time("key_retention_ms")).await)
+            }
+            "pool" => done(client.pool(text("name")).create(number("size")).await),
+            "pool.resize" => done(client.pool(text("pool")).resize(number("size")).await),
+            "pool.reservation" => {
+                let found = client.pool(text("pool")).reservation(text("key")).await?;
+                Ok(found.as_ref().map_or(json!({"state": null}), reservation_fields))
+            }
+            "pool.confirm" => {
+                done(client.pool(text("pool")).confirm(text("key"), number("amount")).await)
+            }
+            "pool.cancel" => done(client.pool(text("pool")).cancel(text("key")).await),
+            "pool.extend" => {
+                done(client.pool(text("pool")).extend(text("key"), time("ttl_ms")).await)
+            }
+            "pool.give_back" => {
+                let pool = client.pool(text("pool"));
+                done(match args["refund"].as_str() {
+                    Some(refund) => {
+                        pool.give_back_part(text("key"), number("amount"), refund).await
+                    }
+                    None => pool.give_back(text("key"), number("amount")).await,
+                })
+            }
+            "pool.sales" => {
+                let sales = client.pool(text("pool")).sales().await?;
+                let listed: Vec<_> = sales.listed.iter().map(reservation_fields).collect();
+                Ok(json!({"listed": listed, "unlisted": sales.unlisted}))
             }
             "work.generated" => work_on_generated(&client, args).map(|()| json!({})),
             "pool.restock" => done(client.pool(text("pool")).restock(number("amount")).await),
@@ -547,7 +575,14 @@ impl Driver {
             "schedule.get" => {
                 Ok(match in_namespace(&client, args)?.schedule(text("name")).get().await? {
                     Some(it) => {
-                        json!({"calendar": it.calendar, "queue": it.queue, "paused": it.paused})
+                        let missed = it.missed.iter().map(|range| {
+                            let (first, last) = (range.first_unix_ms, range.last_unix_ms);
+                            json!({"first": first, "last": last, "count": range.count})
+                        });
+                        json!({
+                            "calendar": it.calendar, "queue": it.queue, "paused": it.paused,
+                            "state": it.state, "missed": missed.collect::<Vec<_>>(),
+                        })
                     }
                     None => json!({"calendar": null}),
                 })
@@ -555,6 +590,17 @@ impl Driver {
             "schedule.pause" => done(client.schedule(text("name")).pause().await),
             "schedule.resume" => done(client.schedule(text("name")).resume().await),
             "schedule.delete" => done(client.schedule(text("name")).delete().await),
+            "schedule.dismiss" => done(client.schedule(text("name")).dismiss().await),
+            "schedule.run_at" => {
+                let schedule = client.schedule(text("name"));
+                let tick = std::time::UNIX_EPOCH + time("at_unix_ms");
+                let job = if args["force"] == true {
+                    schedule.force_run_at(tick).await?
+                } else {
+                    schedule.run_at(tick).await?
+                };
+                Ok(json!({"id": job.id}))
+            }
             "schedule.run" => Ok(json!({"id": client.schedule(text("name")).run().await?.id})),
             "register" => {
                 let registry = client.registry();
@@ -1569,4 +1615,11 @@ impl tracing::Subscriber for WarningLog {
     fn enter(&self, _: &span::Id) {}
 
     fn exit(&self, _: &span::Id) {}
+}
+
+fn reservation_fields(it: &tenure_wire::tenure::v1::KeyedReservation) -> Value {
+    json!({
+        "key": it.key, "state": it.state, "quantity": it.quantity, "returned": it.returned,
+        "remaining_ms": it.remaining_ms, "effect_key": it.effect_key,
+    })
 }

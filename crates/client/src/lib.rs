@@ -97,11 +97,12 @@ pub use primitives::counter::{Counter, CounterAdd, Sequence};
 pub use primitives::file;
 pub use primitives::follower::{Follower, Leader};
 pub use primitives::kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
+pub use primitives::pool::{Pool, Sales};
 pub use primitives::registry::{
     FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCheck,
     ServiceInstance, ServiceInstances,
 };
-pub use primitives::reservation::{Pool, Reservation, Reserve};
+pub use primitives::reservation::{Reservation, Reserve};
 pub use primitives::txn::{Check, Step, Transaction};
 pub use primitives::watch::{EventKind, Watch, WatchEvent, WatchKeys};
 /// The messages of the API, for [`Client::change`] and [`Client::read`].

@@ -90,6 +90,9 @@ const FIELDS: [CronField; 5] = [
     CronField { name: "day of the week", min: 0, max: 7, cycle: 7, names: &WEEKDAYS },
 ];
 
+/// The most ticks that are counted at once.
+pub const COUNT_MAX: u64 = 100_000;
+
 /// A calendar in its time zone.
 #[derive(Debug)]
 pub struct Calendar {
@@ -174,6 +177,21 @@ impl Calendar {
             last = next;
         }
         last
+    }
+
+    /// The number of ticks from `from`, which must be a tick, up to `until`. It stops at
+    /// [`COUNT_MAX`], because a clock that jumps by years must not keep the server busy.
+    pub fn count_until(&self, from: u64, until: u64) -> u64 {
+        if let CalendarRule::Every(length) = self.rule {
+            return until.checked_sub(from).map_or(0, |span| span / length + 1).min(COUNT_MAX);
+        }
+        let ticks = std::iter::successors(Some(from), |last| self.next_after(*last));
+        ticks.take_while(|tick| *tick <= until).take(COUNT_MAX as usize).count() as u64
+    }
+
+    /// Whether this is an `@every` calendar, whose ticks depend on when it began.
+    pub fn is_interval(&self) -> bool {
+        matches!(self.rule, CalendarRule::Every(_))
     }
 
     /// The first ticks after an instant.

@@ -63,11 +63,12 @@ pub use rules::pages::page_limit;
 pub use rules::queues::reads::{JobCounts, QUEUE_STATS_MAX, QueueStats};
 pub use rules::quota::Usage;
 pub use rules::reads::QueryContext;
-pub use rules::record_list::file_of_page;
+pub use rules::record_list::{RecordList, file_of_page};
 pub use rules::recovery::{NamedObject, RESTORED_LOCK_WAIT_MS, RestoreChecklist};
 pub use rules::registry::NOT_CHECKED;
 pub use rules::registry::reads::{ProbedInstance, check_get};
 pub use rules::rollbacks::RESTARTS_MAX;
+pub use rules::sales::finish_sales_page;
 pub use rules::schedules::DueSchedule;
 pub use rules::store::copy::{
     BUCKETS, CopyPlan, Mark, Marks, RowContents, RowSlot, RowWrite, StoreBatch, StoreProblem,
@@ -87,9 +88,10 @@ pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{
     Access, AccessMode, BackupFork, BackupForkState, CheckDeadline, Config, ConfigCandidate,
     ConfigSchema, ConfigVersion, Counter, Drain, Health, Hold, HoldState, IdempotencyRecord,
-    Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents, NameHash,
-    Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role, SESSIONS,
-    STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy, kind_of,
+    Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents, MissedRange,
+    NameHash, Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role,
+    SESSIONS, STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy,
+    kind_of,
 };
 pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};
 #[cfg(debug_assertions)]

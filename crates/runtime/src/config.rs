@@ -137,6 +137,8 @@ pub struct Config {
     pub cert_expiry_warning: Duration,
     /// Sync writes to disk. Without it, acknowledged writes are lost when the machine crashes.
     pub fsync: bool,
+    /// The member is a test server, which also runs the future ticks of schedules on request.
+    pub is_test_server: bool,
     /// The key history is kept for at least `history` and `history_revisions`, unless it exceeds
     /// its configured share of the memory.
     pub history: Duration,
@@ -206,6 +208,7 @@ impl Default for Config {
             disk_reserve: 64 << 20,
             cert_expiry_warning: Duration::from_secs(14 * 24 * 3600),
             fsync: true,
+            is_test_server: false,
             history: Duration::from_secs(3600),
             history_revisions: 10_000,
             history_share_percent: 25,

@@ -129,6 +129,7 @@ pub struct Settings {
     /// The display name of the cluster.
     pub label: String,
     pub clock: fn() -> u64,
+    pub is_test_server: bool,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
     /// The listen address for peers, used once the cluster has other members.
@@ -197,6 +198,7 @@ pub fn settings(
         name: config.name.clone(),
         label: config.label.clone(),
         clock: config.clock,
+        is_test_server: config.is_test_server,
         client_urls: advertise::client_urls(config, address),
         peer_urls: vec![format!("{peer_scheme}://{own_peer}")],
         peer_listen,

@@ -16,6 +16,7 @@ use prometheus::proto::{self, Metric, MetricFamily, MetricType};
 pub struct ScheduleMetrics {
     pub done: AtomicU64,
     pub skipped: AtomicU64,
+    pub missed: AtomicU64,
     pub refused: AtomicU64,
 }
 

@@ -271,6 +271,8 @@ impl Health for MemberHealth {
             let help = "Ticks of schedules that this member proposed as a leader, by result.";
             out.counter("tenure_schedule_ticks_total", help, &[("result", result)], load(count));
         }
+        let help = "Ticks of schedules that were due while this member led, but did not run.";
+        out.counter("tenure_schedule_missed_ticks_total", help, &[], load(&ticks.missed));
 
         let help = "The latency distributions of fsync called by WAL.";
         out.histogram("etcd_disk_wal_fsync_duration_seconds", help, &[], &self.syncs.snapshot());

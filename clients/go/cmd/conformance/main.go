@@ -54,6 +54,10 @@ type line struct {
 		Host, Query                             string
 		Once, Lock                              string
 		Renew                                   *bool
+		Refund                                  string
+		Force                                   bool
+		KeyRetention                            ms   `json:"key_retention_ms"`
+		IfAbsent                                bool `json:"if_absent"`
 		Fingerprint                             any
 		Slow                                    any
 		Traceparent                             string
@@ -375,7 +379,21 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if errors.Is(err, tenure.ErrNotFound) {
 			return response{"calendar": nil}, nil
 		}
-		return response{"calendar": info.Calendar, "queue": info.Queue, "paused": info.Paused}, err
+		missed := []response{}
+		for _, r := range info.Missed {
+			missed = append(missed, response{"first": r.First.UnixMilli(), "last": r.Last.UnixMilli(), "count": r.Count})
+		}
+		return response{"calendar": info.Calendar, "queue": info.Queue, "paused": info.Paused,
+			"state": info.State, "missed": missed}, err
+	case "schedule.dismiss":
+		return nil, c.Schedule(a.Name).Dismiss(ctx)
+	case "schedule.run_at":
+		runAt := c.Schedule(a.Name).RunAt
+		if a.Force {
+			runAt = c.Schedule(a.Name).ForceRunAt
+		}
+		id, err := runAt(ctx, time.UnixMilli(a.At))
+		return response{"id": id}, err
 	case "schedule.pause":
 		return nil, c.Schedule(a.Name).Pause(ctx)
 	case "schedule.resume":
@@ -615,7 +633,36 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		err := c.Read(ctx, a.Path, body, &reply)
 		return reply, err
 	case "pool":
+		if a.IfAbsent {
+			return nil, c.Pool(a.Name).Create(ctx, a.Size, tenure.IfAbsent(), tenure.KeyRetention(a.KeyRetention.duration()))
+		}
 		return nil, c.Pool(a.Name).Create(ctx, a.Size)
+	case "pool.resize":
+		return nil, c.Pool(a.Pool).Resize(ctx, a.Size)
+	case "pool.reservation":
+		info, err := c.Pool(a.Pool).Reservation(ctx, a.Key)
+		if errors.Is(err, tenure.ErrNotFound) {
+			return response{"state": nil}, nil
+		}
+		return reservationFields(info), err
+	case "pool.confirm":
+		return nil, c.Pool(a.Pool).Confirm(ctx, a.Key, a.Amount)
+	case "pool.cancel":
+		return nil, c.Pool(a.Pool).Cancel(ctx, a.Key)
+	case "pool.extend":
+		return nil, c.Pool(a.Pool).Extend(ctx, a.Key, a.TTL.duration())
+	case "pool.give_back":
+		if a.Refund != "" {
+			return nil, c.Pool(a.Pool).GiveBackPart(ctx, a.Key, a.Amount, a.Refund)
+		}
+		return nil, c.Pool(a.Pool).GiveBack(ctx, a.Key, a.Amount)
+	case "pool.sales":
+		sales, err := c.Pool(a.Pool).Sales(ctx)
+		listed := []response{}
+		for _, sale := range sales.Listed {
+			listed = append(listed, reservationFields(sale))
+		}
+		return response{"listed": listed, "unlisted": sales.Unlisted}, err
 	case "pool.restock":
 		return nil, c.Pool(a.Pool).Restock(ctx, a.Amount)
 	case "pool.take":
@@ -857,4 +904,9 @@ func (w *runningWorker) afterSteps(ctx context.Context, job *tenure.Job, l line)
 		return errors.New("failed on request")
 	}
 	return nil
+}
+
+func reservationFields(r tenure.ReservationInfo) response {
+	return response{"key": r.Key, "state": r.State, "quantity": r.Quantity, "returned": r.Returned,
+		"remaining_ms": r.Remaining.Milliseconds(), "effect_key": r.EffectKey}
 }

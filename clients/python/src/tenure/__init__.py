@@ -51,7 +51,7 @@ from ._jobs.handles import (
 )
 from ._jobs.job import Job
 from ._jobs.outbox import add_to_outbox, add_to_outbox_async
-from ._jobs.queues import AsyncSchedule, Schedule, ScheduleInfo
+from ._jobs.queues import AsyncSchedule, MissedTicks, Schedule, ScheduleInfo
 from ._jobs.thread_worker import Worker
 from ._leases.campaign import AsyncTerm, Term
 from ._leases.locks import AsyncGrant, Grant, Leader
@@ -62,6 +62,7 @@ from ._once.work import Attempt, Once
 from ._primitives.counters import AsyncCounter, Counter
 from ._primitives.follower import AsyncFollower, Follower
 from ._primitives.kv import Record, Transaction, TransactionResult
+from ._primitives.pools import AsyncPool, Pool, ReservationInfo, Sales
 from ._primitives.registry import (
     AsyncRegistration,
     AsyncRegistry,
@@ -70,7 +71,7 @@ from ._primitives.registry import (
     ServiceInstance,
     pick,
 )
-from ._primitives.reservations import AsyncPool, AsyncReservation, Pool, Reservation
+from ._primitives.reservations import AsyncReservation, Reservation
 from ._primitives.settings import AsyncSettings, Settings
 from ._primitives.watch import AsyncWatch, Watch, WatchEvent
 from ._transport.errors import (
@@ -158,6 +159,7 @@ __all__ = [
     "LimitError",
     "LostError",
     "MismatchError",
+    "MissedTicks",
     "NeedsReconcileError",
     "NewJob",
     "NotDone",
@@ -171,7 +173,9 @@ __all__ = [
     "Registry",
     "Reject",
     "Reservation",
+    "ReservationInfo",
     "RetryableError",
+    "Sales",
     "Schedule",
     "ScheduleInfo",
     "ServiceInstance",

@@ -39,8 +39,9 @@ from ._primitives import reservations as _reservations
 from ._primitives import watch as _watch
 from ._primitives.counters import AsyncCounter, Counter
 from ._primitives.follower import AsyncFollower, Callback, Follower, LeaderSubscription
+from ._primitives.pools import AsyncPool, Pool
 from ._primitives.registry import AsyncRegistry, Registry
-from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
+from ._primitives.reservations import HOLD, AsyncReservation, Reservation
 from ._primitives.settings import AsyncSettings, Settings, SettingsSubscription
 from ._primitives.settings_parse import Kind
 from ._primitives.watch import AsyncWatch, Watch
@@ -510,15 +511,16 @@ class Client(ClientBase[Lock, Worker]):
                     seat.give_back()
 
         key: an idempotency key, such as the order's id. A repeat waits for the first hold, and
-            raises `InFlightError` after `wait` + `ttl` + 5 seconds. If that hold was confirmed, the
-            repeat is `confirmed` and takes no units. After `give_back`, it raises `ConflictError`.
-            Another quantity raises `MismatchError`.
+            raises `InFlightError` after `wait` + 5 seconds, plus `ttl` with `renew`. If that hold
+            was confirmed, the repeat is `confirmed` and takes no units. After `give_back`, it
+            raises `ConflictError`. Another quantity raises `MismatchError`.
         key_retention: how many seconds the key stays used after the confirmation: at least 60, or
-            `math.inf`. The default is 7 days.
+            `math.inf`. The default is that of the pool.
         ttl: how many seconds others must wait for the units if this process dies.
         wait: how many seconds to wait for enough units. After that, `HeldError` is raised.
-        renew: with `False`, the hold expires after `ttl`. Otherwise it is renewed until its block
-            ends. Without a block, that is until the program drops it, or its job's handler ends.
+        renew: with `False`, the hold expires after `ttl`, like a cart that `Pool.confirm` sells
+            later. Otherwise it is renewed until its block ends. Without a block, that is until the
+            program drops it, or its job's handler ends.
         """
         fields = key_fields(key, key_retention)
         flow = _reservations.reserve(

@@ -1,9 +1,11 @@
 // Schedules: the cluster enqueues a job at each tick of a calendar.
 
+import { types } from "node:util";
+
 import { type KnownOptions, optionsOf } from "../transport/arguments.js";
 import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
 import { type Duration, millisOr } from "../transport/duration.js";
-import { NotFoundError } from "../transport/errors.js";
+import { InvalidError, NotFoundError } from "../transport/errors.js";
 import { DELIVERY_OPTIONS, type EnqueueOptions, newJob } from "./enqueue.js";
 
 /** The options of a schedule and of its jobs. */
@@ -26,6 +28,30 @@ const SCHEDULE_OPTIONS: KnownOptions<ScheduleOptions> = {
   grace: "other",
 };
 
+/** The options of `schedule.run`. */
+export interface RunOptions extends CallOptions {
+  /**
+   * Runs the missed tick of this time, once. Its job has the tick's time and effect key, and the
+   * calendar does not move. Throws a `ConflictError` if the tick is not listed as missed. Only the
+   * test server accepts a future time.
+   */
+  at?: Date;
+  /** Also runs a past tick that is not listed as missed. Its job may have run before. */
+  force?: boolean | undefined;
+}
+
+const RUN_OPTIONS: KnownOptions<RunOptions> = { ...CALL_OPTIONS, at: "other", force: "boolean" };
+
+/** Consecutive ticks that have not run. */
+export interface MissedTicks {
+  /** The first of the ticks. */
+  first: Date;
+  /** The last of the ticks. */
+  last: Date;
+  /** The number of ticks. */
+  count: number;
+}
+
 /** The state of a schedule. */
 export interface ScheduleInfo {
   /** As given to `put`. */
@@ -40,6 +66,8 @@ export interface ScheduleInfo {
   state: string;
   /** The next five ticks. Empty while it is paused. */
   next: Date[];
+  /** The missed ticks that were neither run nor dismissed, oldest first. */
+  missed: MissedTicks[];
 }
 
 /** Enqueues a job at each tick of a calendar. No tick is enqueued twice. */
@@ -73,11 +101,26 @@ export class Schedule {
   /** Reads the schedule; `undefined` if it does not exist. */
   async get(...rest: [options?: CallOptions]): Promise<ScheduleInfo | undefined> {
     const options = optionsOf("get", rest, CALL_OPTIONS);
-    type Got = { schedule: Omit<ScheduleInfo, "timeZone" | "next"> & { time_zone: string; next_unix_ms: string[] } };
+    type Range = Record<"first_unix_ms" | "last_unix_ms" | "count", string>;
+    type Got = Omit<ScheduleInfo, "timeZone" | "next" | "missed"> & {
+      time_zone: string;
+      next_unix_ms: string[];
+      missed: Range[];
+    };
+    const date = (ms: string) => new Date(Number(ms));
     try {
-      const { schedule } = await this.#calls.active.read<Got>("/v1/schedules:get", { name: this.name }, options);
+      const { schedule } = await this.#calls.active.read<{ schedule: Got }>(
+        "/v1/schedules:get",
+        { name: this.name },
+        options,
+      );
       const { calendar, time_zone: timeZone, queue, paused, state, next_unix_ms } = schedule;
-      return { calendar, timeZone, queue, paused, state, next: next_unix_ms.map((ms) => new Date(Number(ms))) };
+      const missed = schedule.missed.map((range) => ({
+        first: date(range.first_unix_ms),
+        last: date(range.last_unix_ms),
+        count: Number(range.count),
+      }));
+      return { calendar, timeZone, queue, paused, state, next: next_unix_ms.map(date), missed };
     } catch (error) {
       if (error instanceof NotFoundError) return undefined;
       throw error;
@@ -100,9 +143,22 @@ export class Schedule {
    * Enqueues the job now, even during a pause, and returns its id. With `noOverlap`, that may be an
    * unfinished earlier job. Throws a `NotFoundError` if the schedule does not exist.
    */
-  async run(...rest: [options?: CallOptions]): Promise<string> {
-    const options = optionsOf("run", rest, CALL_OPTIONS);
-    return (await this.#change<{ job: { id: string } }>("run", options)).job.id;
+  async run(...rest: [options?: RunOptions]): Promise<string> {
+    const options = optionsOf("run", rest, RUN_OPTIONS);
+    const { at, force, signal } = options;
+    // Without its time, the call would add a job that belongs to no tick.
+    if ("at" in options && !(types.isDate(at) && at.getTime() >= 0)) {
+      throw new InvalidError("at: give the time of a tick as a Date");
+    }
+
+    const body = { at_unix_ms: at?.getTime(), force };
+    return (await this.#change<{ job: { id: string } }>("run", { signal }, body)).job.id;
+  }
+
+  /** Gives up all missed ticks. Throws a `NotFoundError` if the schedule does not exist. */
+  async dismiss(...rest: [options?: CallOptions]): Promise<void> {
+    const options = optionsOf("dismiss", rest, CALL_OPTIONS);
+    await this.#change("dismiss", options);
   }
 
   /** Deletes the schedule, but not its jobs. Succeeds even if it does not exist. */

@@ -35,12 +35,12 @@ export interface ReserveOptions extends CallOptions {
   wait?: Wait | undefined;
   /**
    * An idempotency key, such as an order id. A repeat waits for the first call for up to `wait` +
-   * `ttl` + 5 s, and then throws an `InFlightError`. After a confirmation, it is `confirmed` and
-   * takes no units. After an expiry or a cancellation, it reserves again. It throws a
-   * `ConflictError` after `giveBack`, and a `MismatchError` for another quantity.
+   * 5 s, plus `ttl` with `renew`, and then throws an `InFlightError`. After a confirmation, it is
+   * `confirmed` and takes no units. After an expiry or a cancellation, it reserves again. It throws
+   * a `ConflictError` after `giveBack`, and a `MismatchError` for another quantity.
    */
   key?: Id;
-  /** How long a confirmed key stays used: at least a minute, or `Infinity`. Default: 7 days. */
+  /** How long a confirmed key stays used: at least a minute, or `Infinity`. Default: as the pool says. */
   keyRetention?: Duration | number | undefined;
 }
 
@@ -155,11 +155,13 @@ export class Reservation {
   async #confirm(): Promise<void> {
     this.#lease.outliveHandler();
     const id = this.#calls.changeId();
+    // With the key, the server recognises the sale even after it has forgotten the hold.
+    const sale = this.#key === undefined ? {} : { key: this.#key, quantity: this.quantity };
 
     try {
       while (!this.confirmed) {
         try {
-          await this.#calls.repeat(CONFIRM, { ...this.#hold, request: id.meta });
+          await this.#calls.repeat(CONFIRM, { ...this.#hold, ...sale, request: id.meta });
           this.#state = "confirmed";
         } catch (cause) {
           if (!mustResend(cause)) throw cause;
@@ -274,8 +276,8 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
       refuseIfAbandoned(() => reservation.cancel());
       return reservation;
     } catch (error) {
-      // Another call with this key gets enough time for its hold to expire.
-      const deadline = waitUntil + hold_ms + EXPIRY_MARGIN_MS;
+      // A renewed hold may belong to a dead process. One with a fixed time is meant to stay.
+      const deadline = waitUntil + (renew ? hold_ms : 0) + EXPIRY_MARGIN_MS;
       if (!(error instanceof InFlightError) || bootTime() >= deadline) throw error;
 
       await sleep(error.retryAfterMs ?? RETRY_MS, signal);

@@ -111,6 +111,13 @@ const QUICK = new Set(
     .split(/\s+/)
     .map((call) => `/v1/${call}`),
 );
+
+/** A call that names a hold only by its key may wait for the record store. */
+function isQuick(path: string, body: Body): boolean {
+  const isByKey = /^\/v1\/reservations:c/.test(path) && body.id === undefined;
+  return QUICK.has(path) && !isByKey;
+}
+
 /**
  * Calls that may wait for the record store. The end of an attempt joins them, or `once` would need
  * twice as many requests.
@@ -632,7 +639,7 @@ export class Calls {
   #plannedRequest(path: string, body: Body, plan: Plan, tries: Tries, tryMs: number): Exchange {
     const request = this.#request(laneOf(path, plan), path, body, tryMs, plan.signal);
     // Retries are sent alone, in case it was their batch that failed.
-    request.mayBatch = !tries.hasFailed && plan.lane === "calls" && QUICK.has(path);
+    request.mayBatch = !tries.hasFailed && plan.lane === "calls" && isQuick(path, body);
     request.isBackground = plan.isBackground;
 
     if (tries.needsShortWait) {

@@ -18,10 +18,11 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure counter list";
 
 pub(crate) const SEQUENCE_EXAMPLES: &str = "Examples:
-  tenure sequence next invoices   takes a number
-  tenure sequence get invoices    shows the next one
+  tenure sequence next order-ids   takes a number
+  tenure sequence get order-ids    shows the next one
 
-A sequence cannot be deleted or set back, so it never issues a number twice.";
+A sequence cannot be deleted or set back, so it never issues a number twice. It has gaps, so keep \
+numbers that must have none, such as those of invoices, in your database.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CounterCommand {

@@ -25,6 +25,7 @@ pub(crate) mod queue;
 pub(crate) mod relay;
 pub(crate) mod reserve;
 pub(crate) mod restore;
+pub(crate) mod schedule;
 pub(crate) mod serve;
 pub(crate) mod service;
 pub(crate) mod session;

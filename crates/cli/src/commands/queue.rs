@@ -1,5 +1,4 @@
-//! `tenure queue`: adds jobs, shows and configures queues, and runs a command for each job. `tenure
-//! schedule` adds jobs at certain times.
+//! `tenure queue`: adds jobs, shows and configures queues, and runs a command for each job.
 //!
 //! `work` passes the payload of a job on standard input, and its id and token in the environment.
 //! While the command runs, the delivery is extended. If the delivery is lost or the job is
@@ -17,25 +16,22 @@ use std::time::Duration;
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use rustix::process::Signal;
 use tenure_client::{BootTime, Client, Delivery, Error, JobFailure, Work};
 use tenure_wire::tenure::v1;
-use tenure_wire::tenure::v1::schedule_expect::Fact;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::{job, sweeps};
 use crate::common::{
-    BuilderExt as _, default_holder_name, duration, duration_ms, flag, lease, lease_ms, locked,
-    long_duration_ms, operands, parse_pair, payload, print_deleted, readable, text_or_bytes,
+    BuilderExt as _, default_holder_name, duration, duration_ms, lease, lease_ms, locked,
+    long_duration_ms, operands, parse_pair, payload, print_deleted, readable,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::{
-    ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show,
-    show_fields,
+    ListArgs, format_duration, format_duration_ms, replace_response, show, show_fields,
 };
 use crate::supervise::{self, LeaseStatus, Signals, protection};
 
@@ -55,12 +51,6 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure queue jobs mails --state dead   what failed for good, and why
   tenure queue redrive mails             try it again
   tenure queue delete mails              with all its jobs";
-
-pub(crate) const SCHEDULE_EXAMPLES: &str = "Examples:
-  tenure schedule put nightly '0 3 * * *' reports
-  tenure schedule run nightly     adds its job now
-  tenure schedule pause nightly
-  tenure schedule delete nightly";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QueueCommand {
@@ -186,35 +176,35 @@ pub(crate) struct EnqueueArgs {
 
 /// The job options that `queue put` and `schedule put` share.
 #[derive(Debug, Args)]
-struct JobArgs {
+pub(super) struct JobArgs {
     /// Ready after this time; in a schedule, after each tick
     #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
-    delay: Option<u64>,
+    pub(super) delay: Option<u64>,
     /// Priority from -8 to 7; higher ones run first
     #[arg(long, allow_negative_numbers = true)]
-    priority: Option<i32>,
+    pub(super) priority: Option<i32>,
     /// Jobs of a group run in order
     #[arg(long, default_value = "", hide_default_value = true)]
-    group: String,
+    pub(super) group: String,
     /// Tenants are served round robin
     #[arg(long, default_value = "", hide_default_value = true)]
-    tenant: String,
+    pub(super) tenant: String,
     /// Dead after this many attempts [default: the setting of the queue]
     #[arg(long, value_name = "N")]
-    max_attempts: Option<u32>,
+    pub(super) max_attempts: Option<u32>,
     /// How long a delivery lasts without a heartbeat [default: the setting of the queue]
     #[arg(long, value_name = "DURATION", value_parser = lease_ms)]
-    visibility: Option<u64>,
+    pub(super) visibility: Option<u64>,
     /// Begin no attempt after this time, unless the job has begun a step or a wait
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
-    ttl: Option<u64>,
+    pub(super) ttl: Option<u64>,
     /// More data for its worker; repeatable
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_pair)]
-    headers: Vec<(String, String)>,
+    pub(super) headers: Vec<(String, String)>,
 }
 
 impl JobArgs {
-    fn job(self, text: OsString) -> Result<v1::NewJob, Failure> {
+    pub(super) fn job(self, text: OsString) -> Result<v1::NewJob, Failure> {
         Ok(v1::NewJob {
             payload_bytes: payload(text)?.into(),
             delay_ms: self.delay.unwrap_or(0),
@@ -687,280 +677,6 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
     };
     client.change(request).await?;
     show_fields::<v1::QueueConfigureReply>(args.queue)
-}
-
-// ---- Schedules ----
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum ScheduleCommand {
-    /// Create or change a schedule, and print its next ticks
-    #[command(aliases = ["set", "add", "create"])]
-    Put(Box<SchedulePutArgs>),
-    /// List schedules
-    List(ListArgs),
-    /// Show a schedule with its next ticks
-    Get { name: String },
-    /// Add the job of a schedule now, even if it is paused
-    Run { name: String },
-    /// Skip all ticks until `resume`
-    Pause { name: String },
-    /// Continue a paused schedule from now
-    Resume { name: String },
-    /// Delete a schedule; the jobs that it has added stay
-    Delete { name: String },
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:
-  tenure schedule put nightly '0 3 * * *' reports full --zone Europe/Berlin
-  tenure schedule put poll '@every 90s' feeds --no-overlap")]
-pub(crate) struct SchedulePutArgs {
-    name: String,
-    /// Minute, hour, day of the month, month, day of the week; or @hourly, @daily, @weekly,
-    /// @monthly, @yearly, '@every 90s'
-    calendar: String,
-    /// The queue for its jobs. `tenure queue work` runs a program for each of them
-    queue: String,
-    /// The payload of its jobs; `-` reads standard input
-    payload: Option<OsString>,
-    /// The time zone of the calendar, such as Europe/Berlin [default: UTC]
-    #[arg(long, value_name = "ZONE")]
-    zone: Option<String>,
-    /// Skip a tick that is later than this [default: after an outage, the last missed tick runs]
-    #[arg(long, alias = "grace", value_name = "DURATION", value_parser = duration_ms)]
-    max_late: Option<u64>,
-    /// A tick adds no job while the previous one is not done
-    #[arg(long, conflicts_with = "merge_key")]
-    no_overlap: bool,
-    /// A tick adds no job while one with this merge key is not done
-    #[arg(long, value_name = "KEY")]
-    merge_key: Option<String>,
-    #[command(flatten)]
-    job: JobArgs,
-    /// Drop the zone, the payload and the options of an existing schedule that are not repeated
-    #[arg(long)]
-    replace: bool,
-    /// Only if the schedule does not exist (exit code 10)
-    #[arg(long, conflicts_with = "if_revision")]
-    if_absent: bool,
-    /// Only if its last change has this revision (exit code 10)
-    #[arg(long, value_name = "N")]
-    if_revision: Option<u64>,
-}
-
-pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> CommandResult {
-    let client = common.client()?;
-    match command {
-        ScheduleCommand::Put(args) => put_schedule(&client, *args).await,
-        ScheduleCommand::List(args) => {
-            list!(
-                client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit,
-                SCHEDULE_HEADINGS, row
-            )
-        }
-        ScheduleCommand::Get { name } => {
-            let request = v1::ScheduleGetRequest { name: name.clone(), ..Default::default() };
-            let reply = client.read(request).await?;
-            show::<v1::ScheduleGetReply>(name, || {
-                print_schedule(&reply.schedule.unwrap_or_default())
-            })
-        }
-        ScheduleCommand::Run { name } => {
-            let request = v1::ScheduleRunRequest { name, ..Default::default() };
-            let job = client.change(request).await?.job.unwrap_or_default();
-            show::<v1::ScheduleRunReply>(&job.id, || {
-                out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" })
-            })
-        }
-        ScheduleCommand::Pause { name } => {
-            let request = v1::SchedulePauseRequest { name: name.clone(), ..Default::default() };
-            client.change(request).await?;
-            show::<v1::SchedulePauseReply>(name, || out!("paused"))
-        }
-        ScheduleCommand::Resume { name } => {
-            let request = v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() };
-            client.change(request).await?;
-            show::<v1::ScheduleResumeReply>(name, || out!("resumed"))
-        }
-        ScheduleCommand::Delete { name } => {
-            let request = v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() };
-            let reply = client.change(request).await?;
-            show::<v1::ScheduleDeleteReply>(name, || print_deleted(reply.deleted))
-        }
-    }
-}
-
-const SCHEDULE_HEADINGS: &str = "NAME, CALENDAR, QUEUE, STATE, LAST, RESULT, NEXT";
-
-fn print_schedule(schedule: &v1::Schedule) {
-    let mut fields: Vec<_> =
-        SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(schedule)).collect();
-    fields.extend(
-        schedule
-            .next_unix_ms
-            .iter()
-            .skip(1)
-            .map(|at| ("then".to_owned(), format_in_zone(*at, &schedule.time_zone))),
-    );
-    let payload = schedule
-        .job
-        .as_ref()
-        .map(|job| preview(text_or_bytes(&job.payload, &job.payload_bytes)))
-        .unwrap_or_default();
-    let more = [
-        ("zone", &schedule.time_zone),
-        ("payload", &payload),
-        ("last job", &schedule.job_id),
-        ("error", &schedule.last_error),
-    ];
-    fields.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
-    print_fields(&fields);
-}
-
-/// Creates or replaces a schedule, and prints the next times at which it adds a job.
-async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
-    // In a crontab, the command follows the calendar, so users may put a program where the queue
-    // belongs.
-    let tenure = command_prefix();
-    let is_path = ["./", "../", "~/"].iter().any(|start| args.queue.starts_with(start));
-    if is_path || args.queue.starts_with('/') && Path::new(&args.queue).is_file() {
-        let reason = format!(
-            "`{}` looks like a program, but a schedule only adds jobs to a queue",
-            args.queue
-        );
-        return Err(Failure::usage(reason).hint(format!(
-            "name a queue, and keep a worker running for it:\n  {tenure} schedule put {}\n  \
-             {tenure} queue work {}",
-            operands([&args.name, &args.calendar, &args.name]),
-            operands([&args.name, &args.queue])
-        )));
-    }
-
-    if !args.replace && !args.if_absent {
-        refuse_to_drop_settings(client, &args).await?;
-    }
-
-    let expect = if args.if_absent {
-        Some(Fact::Absent(true))
-    } else {
-        args.if_revision.map(Fact::Revision)
-    };
-    let zone = args.zone.unwrap_or_default();
-    let request = v1::SchedulePutRequest {
-        name: args.name.clone(),
-        calendar: args.calendar,
-        time_zone: zone.clone(),
-        queue: args.queue.clone(),
-        job: Some(v1::NewJob {
-            merge_key: args.merge_key.unwrap_or_default(),
-            ..args.job.job(args.payload.unwrap_or_default())?
-        }),
-        no_overlap: args.no_overlap,
-        expect: expect.map(|fact| v1::ScheduleExpect { fact: Some(fact) }),
-        grace_ms: args.max_late,
-        ..Default::default()
-    };
-    let stored = client.change(request).await?;
-
-    show::<v1::SchedulePutReply>(&args.name, || {
-        out!(
-            "{} at revision {}",
-            if stored.created { "created" } else { "stored" },
-            stored.revision
-        );
-        for at in &stored.next_unix_ms {
-            out!("next {}", format_in_zone(*at, &zone));
-        }
-        out!(
-            "its jobs go to the queue `{}`, which needs a worker: {tenure} queue work {} COMMAND",
-            args.queue,
-            operands([&args.queue])
-        );
-    })
-}
-
-/// Refuses a `put` that leaves out something that the schedule has. Its author may only have meant
-/// to change the calendar.
-async fn refuse_to_drop_settings(client: &Client, args: &SchedulePutArgs) -> Result<(), Failure> {
-    let request = v1::ScheduleGetRequest { name: args.name.clone(), ..Default::default() };
-    let Some(old) = optional(client.read(request).await)?.and_then(|reply| reply.schedule) else {
-        return Ok(());
-    };
-    let job = old.job.unwrap_or_default();
-    let new = &args.job;
-
-    let text = |name: &str, value: &str| (!value.is_empty()).then(|| flag(name, value));
-    let time = |name: &str, ms: u64| (ms > 0).then(|| format!("{name} {ms}ms"));
-    let payload = text_or_bytes(&job.payload, &job.payload_bytes);
-    let zone = if old.time_zone == "UTC" { "" } else { &old.time_zone };
-
-    // Each row says whether the command has a setting, and how it would keep the old one.
-    let has_merge = args.no_overlap || args.merge_key.is_some();
-    let settings = [
-        (
-            args.payload.is_some(),
-            (!payload.is_empty()).then(|| format!("the payload `{}`", preview(payload))),
-        ),
-        (args.zone.is_some(), text("--zone", zone)),
-        (args.max_late.is_some(), time("--max-late", old.grace_ms)),
-        (has_merge, old.no_overlap.then(|| "--no-overlap".to_owned())),
-        (has_merge || old.no_overlap, text("--merge-key", &job.merge_key)),
-        (new.delay.is_some(), time("--delay", job.delay_ms)),
-        (
-            new.priority.is_some(),
-            (job.priority != 0).then(|| format!("--priority {}", job.priority)),
-        ),
-        (!new.group.is_empty(), text("--group", &job.group)),
-        (!new.tenant.is_empty(), text("--tenant", &job.tenant)),
-        (new.max_attempts.is_some(), job.max_attempts.map(|max| format!("--max-attempts {max}"))),
-        (new.visibility.is_some(), time("--visibility", job.visibility_ms())),
-        (new.ttl.is_some(), time("--ttl", job.ttl_ms())),
-        (false, job.retention_ms.map(|_| "the retention of its jobs".to_owned())),
-    ];
-    let headers = job.headers.iter().map(|(name, value)| {
-        let is_given = new.headers.iter().any(|(given, _)| given == name);
-        (is_given, text("--header", &format!("{name}={value}")))
-    });
-
-    let left_out = settings.into_iter().chain(headers).filter(|(is_given, _)| !is_given);
-    let dropped: Vec<_> = left_out.filter_map(|(_, old)| old).collect();
-    if dropped.is_empty() {
-        return Ok(());
-    }
-    let reason = format!("schedule `{}` would lose {}", args.name, dropped.join(", "));
-    let hint = "repeat what it should keep, or add --replace to drop the rest";
-    Err(Failure::new(exit::CONFLICT, reason).hint(hint))
-}
-
-/// Formats a time in the zone of the schedule, or in UTC if this machine does not know the zone.
-fn format_in_zone(unix_ms: u64, zone: &str) -> String {
-    let zone = jiff::tz::db().get(zone).unwrap_or(TimeZone::UTC);
-    let at = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    at.unwrap_or_default().to_zoned_datetime(zone).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
-}
-
-fn row(schedule: &v1::Schedule) -> Vec<String> {
-    let state = match schedule.state.as_str() {
-        "late" => format!("late by {}", format_duration_ms(schedule.late_ms)),
-        "failing" => format!("failing (job {})", schedule.failed_job_id),
-        "waiting" => "waiting for its jobs".to_owned(),
-        "overlapping" => format!("overlapping ({} skipped)", schedule.skipped),
-        state => state.to_owned(),
-    };
-    let format_time = |at: Option<u64>| {
-        at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &schedule.time_zone))
-    };
-    let last = Some(schedule.last_run_unix_ms).filter(|at| *at > 0);
-    let result = if schedule.last_run_state.is_empty() { "-" } else { &schedule.last_run_state };
-    row![
-        schedule.name,
-        schedule.calendar,
-        schedule.queue,
-        state,
-        format_time(last),
-        result,
-        format_time(schedule.next_unix_ms.first().copied())
-    ]
 }
 
 // ---- Work ----

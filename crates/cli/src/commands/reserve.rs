@@ -38,8 +38,9 @@ use crate::supervise::{self, LeaseStatus, Signals};
     after_help = format!("Examples:
   tenure pool create concert 100                 creates a pool of 100 seats
   tenure reserve concert 2 --wait 10s ./pay.sh   sells two if it succeeds
-  tenure reserve concert 2 --ttl 10m             holds two for ten minutes
+  tenure reserve concert 2 --ttl 10m --key ada   holds two for ten minutes
   tenure pool get concert                        shows the holds
+  tenure reserve confirm concert --key ada --quantity 2
 
 To use a verb as the name of a pool, put the flags first, then `--`.
 
@@ -64,10 +65,11 @@ pub(crate) struct ReserveArgs {
     quantity: Option<u64>,
     /// Idempotency key: after a confirmation, a repeat takes no units, and runs no command
     ///
-    /// A repeat waits while the first run is in progress, for up to --wait plus --ttl.
+    /// A repeat waits while the first run is in progress, for up to --wait and 5 s. With a
+    /// command, it also waits for --ttl.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// How long the key stays used after the confirmation [default: 7d]
+    /// How long the key stays used after the confirmation [default: as the pool says]
     #[arg(long, value_name = "DURATION", value_parser = long_duration, requires = "key")]
     key_retention: Option<Duration>,
     /// How long the hold lasts if it is not confirmed or extended
@@ -99,7 +101,13 @@ pub(crate) struct ReserveArgs {
 #[derive(Debug, Subcommand)]
 enum ReserveCommand {
     /// Make a hold permanent
-    Confirm(HoldId),
+    Confirm {
+        #[command(flatten)]
+        hold: HoldId,
+        /// Number of units that the hold must have
+        #[arg(long, value_name = "N", requires = "key", required_unless_present = "id")]
+        quantity: Option<u64>,
+    },
     /// End a hold, and return its units
     Cancel(HoldId),
     /// Make a hold last longer
@@ -116,11 +124,21 @@ enum ReserveCommand {
 struct HoldId {
     pool: String,
     /// Number of the hold, as `tenure pool get POOL` shows it
-    #[arg(value_name = "HOLD")]
-    id: u64,
+    #[arg(value_name = "HOLD", requires = "token", required_unless_present = "key")]
+    id: Option<u64>,
     /// Token of the hold
-    #[arg(long, value_name = "N")]
-    token: u64,
+    #[arg(long, value_name = "N", requires = "id")]
+    token: Option<u64>,
+    /// Key of the hold, instead of its number and its token
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["id", "token"])]
+    key: Option<String>,
+}
+
+impl HoldId {
+    /// The pool, the number, the token and the key, as the API takes them.
+    fn into_fields(self) -> (String, u64, u64, String) {
+        (self.pool, self.id.unwrap_or(0), self.token.unwrap_or(0), self.key.unwrap_or_default())
+    }
 }
 
 /// Takes a new hold, or confirms, cancels or extends an existing one.
@@ -128,24 +146,44 @@ pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult
     let client = common.client()?;
     let hold = match args.command {
         None => return take_hold(common, &client, &args).await,
-        Some(ReserveCommand::Confirm(HoldId { pool, id, token })) => {
-            let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
+        Some(ReserveCommand::Confirm { hold, quantity }) => {
+            let (pool, id, token, key) = hold.into_fields();
+            let quantity = quantity.unwrap_or(0);
+            let request = v1::ReservationConfirmRequest {
+                pool,
+                id,
+                token,
+                key,
+                quantity,
+                ..Default::default()
+            };
             client.change(request).await?
         }
-        Some(ReserveCommand::Cancel(HoldId { pool, id, token })) => {
-            let request = v1::ReservationCancelRequest { pool, id, token, ..Default::default() };
-            client.change(request).await?
-        }
-        Some(ReserveCommand::Extend { hold: HoldId { pool, id, token }, ttl }) => {
-            let hold_ms = Some(ttl);
+        Some(ReserveCommand::Cancel(hold)) => {
+            let (pool, id, token, key) = hold.into_fields();
             let request =
-                v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() };
+                v1::ReservationCancelRequest { pool, id, token, key, ..Default::default() };
+            client.change(request).await?
+        }
+        Some(ReserveCommand::Extend { hold, ttl }) => {
+            let (pool, id, token, key) = hold.into_fields();
+            let hold_ms = Some(ttl);
+            let request = v1::ReservationExtendRequest {
+                pool,
+                id,
+                token,
+                key,
+                hold_ms,
+                ..Default::default()
+            };
             client.change(request).await?
         }
     };
 
-    show::<v1::ReservationReply>(hold.id, || {
-        out!("hold {} is {}", hold.id, pool::state(hold.state()))
+    show::<v1::ReservationReply>(hold.id, || match (hold.id, hold.state()) {
+        (0, v1::hold::State::Confirmed) => out!("already confirmed under this key"),
+        (0, _) => out!("there is no hold with this key"),
+        (id, state) => out!("hold {id} is {}", pool::state(state)),
     })
 }
 
@@ -160,6 +198,7 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
     let reserve = client
         .reserve(pool, quantity)
         .hold(take.ttl)
+        .renew(!take.run.is_empty())
         .owner(take.by.clone().unwrap_or_else(default_holder_name))
         .with(take.wait, |reserve, wait| reserve.wait(wait))
         .with(take.key.as_ref(), |reserve, key| reserve.key(key))
@@ -309,7 +348,10 @@ async fn run_under(
         "the command has run; confirm its hold before it ends: `{}`",
         confirm_command(&pool, id, token)
     );
-    let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
+    let key = take.key.clone().unwrap_or_default();
+    let quantity = if key.is_empty() { 0 } else { hold.quantity() };
+    let request =
+        v1::ReservationConfirmRequest { pool, id, token, key, quantity, ..Default::default() };
     let confirm = async || client.change(request.clone()).await;
     let confirmed = supervise::report_with_retries(signals, &consequence, confirm).await;
     hold.forget();

@@ -254,3 +254,29 @@ fn a_key_runs_its_command_until_it_is_confirmed_and_returns_its_units_once() {
     assert_eq!(pool(at, "p")["pool"]["available"], "3");
     assert_eq!(buy("0").code, 10);
 }
+
+#[test]
+fn a_cart_is_confirmed_by_its_key_and_refunded_in_parts() {
+    let server = Server::start(&[]);
+    let run = |line: &str| tenure(&server.address, &line.split(' ').collect::<Vec<_>>());
+    for _ in 0..2 {
+        assert_eq!(run("pool create seats 5 --if-absent --key-retention 400d").code, 0);
+    }
+    run("reserve seats 3 --key ada --ttl 10m");
+
+    assert!(run("pool get seats --key ada").out.contains("held"));
+    assert_eq!(run("reserve extend seats --key ada --ttl 1h").code, 0);
+    assert_eq!(run("reserve confirm seats --key ada").code, 64);
+    assert_eq!(run("reserve confirm seats --key ada --quantity 2").code, 15);
+    assert!(run("reserve confirm seats --key ada --quantity 3").out.contains("is confirmed"));
+    assert!(run("reserve confirm seats --key ada --quantity 3").out.contains("already confirmed"));
+    assert_eq!(run("reserve confirm seats --key bob --quantity 1").code, 19);
+
+    assert!(run("pool return seats 1 --key ada").err.contains("--refund ID"));
+    for _ in 0..2 {
+        assert_eq!(run("pool return seats 1 --key ada --refund credit-1").code, 0);
+    }
+    assert!(run("pool return seats 1 --key bob").err.contains("keeps keys for 400 days"));
+    let sales = json(&server.address, &["pool", "sales", "seats"]);
+    assert_eq!((&sales["sales"][0]["returned"], &sales["unlisted"]), (&json!("1"), &json!("0")));
+}

@@ -177,3 +177,52 @@ fn schedules_over_http() {
         (200, 404)
     );
 }
+
+#[test]
+fn the_hints_run_a_missed_tick_once_and_dismiss_the_rest() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    let limit_queue = |jobs: u64| {
+        let body = format!(r#"{{"queue": "q", "settings": {{"jobs_max": {jobs}}}}}"#);
+        ok(at, &["call", "queues:configure", &body]);
+    };
+    let state = || json(at, &["schedule", "get", "s"])["schedule"].take();
+
+    // A full queue keeps ticks overdue, and the pause then misses them.
+    limit_queue(1);
+    ok(at, &["schedule", "put", "s", "@every 1s", "q"]);
+    wait_for("overdue ticks", || {
+        state()["late_ms"].as_str().unwrap().parse::<u64>().unwrap() > 2_000
+    });
+    ok(at, &["schedule", "pause", "s"]);
+    limit_queue(100);
+
+    let shown = ok(at, &["schedule", "get", "s"]);
+    let hint = |verb: &str| -> Vec<_> {
+        shown[shown.find(verb).unwrap()..].lines().next().unwrap().split(' ').collect()
+    };
+    let first = state()["missed"][0]["first_unix_ms"].take();
+    let job = ok(at, &hint("schedule run"));
+    let repeat = tenure(at, &hint("schedule run"));
+    ok(at, &hint("schedule dismiss"));
+
+    assert_eq!(json(at, &["job", "get", job.trim()])["job"]["headers"]["tenure-tick-ms"], first);
+    assert!(repeat.code == 10 && repeat.err.contains("--force"), "{}", repeat.err);
+    assert_eq!(state()["missed"], serde_json::json!([]));
+}
+
+#[test]
+fn a_time_without_an_offset_is_in_the_zone_of_the_schedule() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["schedule", "put", "s", "0 3 * * *", "q", "--zone", "Europe/Berlin"]);
+    let run = |time| tenure(at, &["schedule", "run", "s", "--force", "--at", time]);
+
+    let job = run("2020-07-01 03:00").out;
+    let other_zone = run("2020-07-01T03:00Z");
+
+    let headers = &json(at, &["job", "get", job.trim()])["job"]["headers"];
+    assert_eq!(headers["tenure-tick-ms"], "1593565200000");
+    assert!(other_zone.err.contains("2020-07-02T01:00:00+00:00"), "{}", other_zone.err);
+    assert!(run("2999-07-01T03:00").err.contains("only the test server"));
+}

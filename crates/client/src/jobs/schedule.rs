@@ -1,6 +1,6 @@
 //! Schedules: the cluster enqueues a job at each tick of a calendar, and no tick twice.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_wire::tenure::v1;
 
@@ -71,6 +71,45 @@ impl Schedule {
     pub async fn run(&self) -> Result<v1::EnqueuedJob, Error> {
         let request = v1::ScheduleRunRequest { name: self.name.clone(), ..Default::default() };
         self.client.change(request).await?.job.ok_or_else(|| wrong_response_type("run schedule"))
+    }
+
+    /// Runs one of the [missed](v1::Schedule::missed) ticks, once. Its job has the tick's time and
+    /// effect key, and the calendar does not move. The test server also accepts any future time.
+    ///
+    /// # Errors
+    /// CONFLICT if the tick is not listed as missed, and INVALID if the time is not a past tick.
+    pub async fn run_at(&self, tick: SystemTime) -> Result<v1::EnqueuedJob, Error> {
+        self.run_tick(tick, false).await
+    }
+
+    /// Like [`Schedule::run_at`], but for any past tick. Its job may have run before.
+    ///
+    /// # Errors
+    /// INVALID if the time is not a past tick.
+    pub async fn force_run_at(&self, tick: SystemTime) -> Result<v1::EnqueuedJob, Error> {
+        self.run_tick(tick, true).await
+    }
+
+    async fn run_tick(&self, tick: SystemTime, force: bool) -> Result<v1::EnqueuedJob, Error> {
+        let at_unix_ms = Some(millis(tick.duration_since(UNIX_EPOCH).unwrap_or_default()));
+        let request = v1::ScheduleRunRequest {
+            name: self.name.clone(),
+            at_unix_ms,
+            force,
+            ..Default::default()
+        };
+        self.client.change(request).await?.job.ok_or_else(|| wrong_response_type("run schedule"))
+    }
+
+    /// Gives up all missed ticks.
+    ///
+    /// # Errors
+    /// NOT_FOUND.
+    pub async fn dismiss(&self) -> Result<(), Error> {
+        self.client
+            .change(v1::ScheduleDismissRequest { name: self.name.clone(), ..Default::default() })
+            .await
+            .map(drop)
     }
 
     /// Skips all ticks until [`Schedule::resume`].

@@ -32,14 +32,14 @@ impl Client {
         Counter { client: self.clone(), name: name.into() }
     }
 
-    /// Returns the sequence with this name. New sequences begin at 1.
+    /// Returns the sequence with this name. New sequences begin at 1, and can have gaps.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-    /// let invoices = client.sequence("invoices");
-    /// let one = invoices.next().await?;
+    /// let order_ids = client.sequence("order-ids");
+    /// let one = order_ids.next().await?;
     /// // A worker that needs many numbers takes a block. If it dies, the rest is lost.
-    /// for number in invoices.block(100).await? {
+    /// for number in order_ids.block(100).await? {
     ///     println!("{one} comes before {number}");
     /// }
     /// # Ok(()) }

@@ -5,6 +5,7 @@ pub(crate) mod counter;
 pub mod file;
 pub(crate) mod follower;
 pub(crate) mod kv;
+pub(crate) mod pool;
 pub(crate) mod registry;
 pub(crate) mod reservation;
 pub(crate) mod service_feed;

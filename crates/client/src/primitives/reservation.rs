@@ -2,8 +2,8 @@
 //!
 //! A [`Reservation`] exists only for a hold that the service has confirmed. If a caller stops
 //! waiting, because its future is dropped, it leaves the queue, and a hold that came first is
-//! cancelled. A guard that is dropped without a confirmation cancels its hold, too. If that message
-//! is lost, the hold expires a little later. Until then, the guard renews its hold.
+//! cancelled. A guard that is dropped without a decision cancels its hold too, and logs a warning.
+//! If that message is lost, the hold expires a little later. Until then, the guard renews its hold.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +16,6 @@ use tenure_wire::tenure::v1::reserve_request::Wait;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::jobs::queue::KEY_RETENTION_MS;
 use crate::leases::lease::LostReason;
 use crate::leases::session::Session;
 use crate::once::key::check_once_key;
@@ -38,83 +37,7 @@ const REPEAT_EVERY: Duration = Duration::from_millis(500);
 /// How much longer than a hold a repeat waits, so that the hold of a dead process can expire.
 const REPEAT_MARGIN: Duration = Duration::from_secs(5);
 
-/// A pool of units; see [`Client::pool`].
-#[derive(Clone, Debug)]
-pub struct Pool {
-    client: Client,
-    name: String,
-}
-
-impl Pool {
-    /// Creates the pool with `size` units, at most 10^15.
-    ///
-    /// # Errors
-    /// [`Code::Conflict`] if it exists.
-    pub async fn create(&self, size: u64) -> Result<(), Error> {
-        let request =
-            v1::PoolCreateRequest { name: self.name.clone(), capacity: size, ..Default::default() };
-        self.client.change(request).await.map(drop)
-    }
-
-    /// Adds `quantity` units to the pool. Every call adds them again, so a job calls it in a step.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] for an unknown pool.
-    pub async fn restock(&self, quantity: u64) -> Result<(), Error> {
-        let request =
-            v1::PoolRestockRequest { name: self.name.clone(), quantity, ..Default::default() };
-        self.client.change(request).await.map(drop)
-    }
-
-    /// Takes units in one commit, once for each key within seven days. Returns whether the key has
-    /// them: false if too few are free, or if it has given them back. For another retention, use
-    /// [`Client::reserve`].
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] for an unknown pool, and [`Code::Mismatch`] for another quantity.
-    pub async fn take(&self, key: impl Into<String>, quantity: u64) -> Result<bool, Error> {
-        let mut reserve = self.client.reserve(&self.name, quantity).key(key);
-        reserve.request.confirm = true;
-        match reserve.await {
-            Err(error) if matches!(error.code(), Some(Code::Held | Code::Conflict)) => Ok(false),
-            taken => taken.map(|_| true),
-        }
-    }
-
-    /// Returns the units that a key has taken or confirmed. A repeat changes nothing.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] if the key has none or has expired, and [`Code::Mismatch`] for another
-    /// quantity.
-    pub async fn give_back(&self, key: impl Into<String>, quantity: u64) -> Result<(), Error> {
-        let request = v1::PoolReturnRequest {
-            name: self.name.clone(),
-            key: key.into(),
-            quantity,
-            ..Default::default()
-        };
-        crate::check_once_key(&request.key)?;
-        retry_until_response(|| self.client.change(request.clone())).await.map(drop)
-    }
-
-    /// The number of units that are neither held nor confirmed.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`].
-    pub async fn available(&self) -> Result<u64, Error> {
-        let request =
-            v1::PoolGetRequest { name: self.name.clone(), limit: Some(1), ..Default::default() };
-        Ok(self.client.read(request).await?.pool.unwrap_or_default().available)
-    }
-}
-
 impl Client {
-    /// Returns the pool with this name, from which [`Client::reserve`] takes units.
-    #[must_use]
-    pub fn pool(&self, name: impl Into<String>) -> Pool {
-        Pool { client: self.clone(), name: name.into() }
-    }
-
     /// Reserves units of a pool. Without [`Reserve::wait`], this is refused at once if there are
     /// not enough.
     ///
@@ -138,7 +61,7 @@ impl Client {
             parent_job: parent_job(),
             ..Default::default()
         };
-        Reserve { client: self, request, wait: Duration::ZERO, renew: true }
+        Reserve { client: self, request, wait: Duration::ZERO, renew: true, has_key: false }
     }
 }
 
@@ -149,6 +72,8 @@ pub struct Reserve<'a> {
     request: v1::ReserveRequest,
     wait: Duration,
     renew: bool,
+    /// A key was given, even if it is empty.
+    has_key: bool,
 }
 
 setters! { impl Reserve<'_>;
@@ -157,21 +82,21 @@ setters! { impl Reserve<'_>;
     fn hold(it, hold: Duration) { it.request.hold_ms = Some(millis(hold)) }
 
     /// Whether the guard renews the hold, which is the default. Without that, the hold has a fixed
-    /// time, as for a shopping cart.
+    /// time. For a shopping cart, also give it a key, and [forget](Reservation::forget) the guard.
     fn renew(it, renew: bool) { it.renew = renew }
 
     /// An idempotency key of at most 512 bytes, such as an order id. After a confirmation, a repeat
     /// takes no units, and [is confirmed](Reservation::is_confirmed) already. After an expiry or a
     /// cancellation, it reserves again. While the first is in progress, it waits for up to `wait`
-    /// plus `hold`, and then fails with [`Code::InFlight`]. It gets [`Code::Conflict`] if the units
-    /// were given back, and [`Code::Mismatch`] for another quantity.
+    /// and 5 s, plus `hold` with `renew`, and then fails with [`Code::InFlight`]. It gets
+    /// [`Code::Conflict`] if the units were given back, and [`Code::Mismatch`] for another quantity.
     fn key(it, key: impl Into<String>) {
         it.request.key = key.into();
-        it.request.key_retention_ms.get_or_insert(KEY_RETENTION_MS);
+        it.has_key = true;
     }
 
-    /// How long the key stays used after the confirmation: a minute to 100 years, 7 days by
-    /// default.
+    /// How long the key stays used after the confirmation: a minute to 100 years. The default is
+    /// the retention of the pool.
     fn key_retention(it, retention: Duration) {
         it.request.key_retention_ms = Some(millis(retention))
     }
@@ -195,6 +120,12 @@ impl<'a> Reserve<'a> {
         self.request
     }
 
+    /// Confirms the units in the same commit, without a hold.
+    pub(super) fn without_hold(mut self) -> Self {
+        self.request.confirm = true;
+        self
+    }
+
     fn note_key(&self) {
         if !self.request.key.is_empty() {
             let is_take = self.request.confirm;
@@ -205,13 +136,14 @@ impl<'a> Reserve<'a> {
     async fn run(self) -> Result<Reservation, Error> {
         Abandonment::current().check()?;
         self.note_key();
-        if self.request.key_retention_ms.is_some() {
+        if self.has_key || self.request.key_retention_ms.is_some() {
             check_once_key(&self.request.key)?;
         }
 
         let hold = Duration::from_millis(self.request.hold_ms.unwrap_or(HOLD_DEFAULT_MS));
         let began = Instant::now();
-        let limit = self.wait + hold + REPEAT_MARGIN;
+        // A renewed hold may belong to a dead process. One with a fixed time is meant to stay.
+        let limit = self.wait + REPEAT_MARGIN + if self.renew { hold } else { Duration::ZERO };
         loop {
             match self.clone().try_once().await {
                 Err(error) if error.code() == Some(Code::InFlight) && began.elapsed() < limit => {
@@ -224,7 +156,7 @@ impl<'a> Reserve<'a> {
 
     /// Sends one request for the units, and returns a guard that renews the hold.
     async fn try_once(self) -> Result<Reservation, Error> {
-        let Self { client, mut request, wait, renew } = self;
+        let Self { client, mut request, wait, renew, .. } = self;
         let key = request.key.clone();
         let (id, plan) = if wait.is_zero() {
             (client.request_id()?, client.plan::<v1::ReserveRequest>())
@@ -264,8 +196,15 @@ impl<'a> Reserve<'a> {
         let renewals =
             (renew && !resolved).then(|| spawn_keep_alive(&hold, keep_alive(hold.clone())));
         let open_in_scope = Scope::current().filter(|_| !resolved).map(|scope| scope.track_hold());
-        let reservation =
-            Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
+        let mut reservation = Reservation {
+            hold,
+            key,
+            resolved,
+            is_confirmed: resolved,
+            is_delivered: false,
+            renewals,
+            open_in_scope,
+        };
 
         // Inside begun work, such as a job, the call may have waited out an outage. A deadline that
         // counts from the first try is then far too early, so extend the hold to get a new one.
@@ -273,6 +212,7 @@ impl<'a> Reserve<'a> {
         if !resolved && Scope::current().is_some() && deadline.since(BootTime::now()) < length / 2 {
             reservation.hold.extend(length).await?;
         }
+        reservation.is_delivered = true;
         Ok(reservation)
     }
 }
@@ -322,14 +262,16 @@ fn cancellation(grant: &v1::ReserveReply) -> v1::ReservationCancelRequest {
 
 /// A hold on units of a pool.
 ///
-/// If it is dropped, the hold is cancelled in the background. Use [`Reservation::cancel`] to be
-/// certain.
+/// End it with [`confirm`](Self::confirm) or [`cancel`](Self::cancel). If it is dropped instead,
+/// the hold is cancelled in the background, with a warning in the log.
 pub struct Reservation {
     hold: Arc<Hold>,
     key: String,
     is_confirmed: bool,
     /// Whether dropping the guard leaves the hold alone.
     resolved: bool,
+    /// Whether the caller has received the guard, and so could decide.
+    is_delivered: bool,
     renewals: Option<AbortOnDropHandle<()>>,
     /// Keeps a stopping worker from handing its job over.
     open_in_scope: Option<Arc<()>>,
@@ -544,6 +486,9 @@ impl Reservation {
             pool: grant.pool.clone(),
             id: grant.id,
             token: grant.token,
+            // With the key, the server recognises the sale even after it has forgotten the hold.
+            key: self.key.clone(),
+            quantity: if self.key.is_empty() { 0 } else { grant.quantity },
             ..Default::default()
         }
     }
@@ -562,7 +507,8 @@ impl Reservation {
         self.hold.client.change(cancellation(&self.hold.grant)).await.map(drop)
     }
 
-    /// Drops the guard without cancelling the hold, which then expires.
+    /// Drops the guard without cancelling the hold. It then expires, unless any process confirms it
+    /// by its key: see [`Pool::confirm`](crate::Pool::confirm).
     pub fn forget(mut self) {
         self.resolved = true;
     }
@@ -572,6 +518,14 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         if self.resolved {
             return;
+        }
+
+        if self.is_delivered {
+            tracing::warn!(
+                pool = self.pool(),
+                key = self.key,
+                "a reservation was dropped without `confirm`, `cancel` or `forget`, so its units are free again"
+            );
         }
 
         let client = self.hold.client.clone();

@@ -75,6 +75,8 @@ macro_rules! list_of_changes {
             }
             alone {
                 ReservationCancelWait(ReservationCancelWaitRequest) = 19: write Pools pool;
+                PoolConfigure(PoolConfigureRequest) = 20: write Pools name;
+                ScheduleDismiss(ScheduleDismissRequest) = 95: write Schedules name;
                 // A transaction's `once` (operations that run once per idempotency key) is decoded
                 // into this call, followed by those operations.
                 IdempotencyOnce(IdempotencyOnceRequest) = 58: write Idempotency scope;
@@ -127,6 +129,8 @@ macro_rules! list_of_reads {
             SequenceList(SequenceListRequest): list;
             PoolGet(PoolGetRequest): read Pools name;
             PoolList(PoolListRequest): list;
+            PoolSales(PoolSalesRequest): read Pools name;
+            ReservationGet(ReservationGetRequest): read Pools pool;
             ServiceGet(ServiceGetRequest): read Services service;
             ServiceList(ServiceListRequest): list;
             IdempotencyGet(IdempotencyGetRequest): read Idempotency scope;

@@ -624,6 +624,25 @@ pub enum ServerInput {
     /// For a `once`: whether its idempotency record was already finished when the transaction
     /// began.
     WasDone(bool),
+    /// For the run of one tick: where its time lies in the calendar.
+    Tick(TickPosition),
+}
+
+coded_struct! {
+    /// What the server has found out about a time, because rules cannot evaluate a calendar.
+    #[derive(Copy, Default, Eq)]
+    pub struct TickPosition as "the position of a tick" {
+        pub is_tick: bool,
+        /// The time was within a range of missed ticks when the server read the schedule.
+        pub is_listed: bool,
+        /// The server is a test server, which runs any future time.
+        pub may_be_future: bool,
+        /// The tick before this one in its range, if it has one.
+        pub previous: u64,
+        pub next: u64,
+        /// How many ticks of the same outage precede this one.
+        pub offset: u64,
+    }
 }
 
 impl ServerInput {
@@ -642,7 +661,8 @@ impl ServerInput {
     }
 }
 
-/// The server's input is logged as a single number, whose meaning depends on the call.
+/// The server's input is logged as a number, whose meaning depends on the call. A tick's position
+/// follows that number.
 impl Coded for LoggedCall {
     fn write(&self, b: &mut Vec<u8>) {
         self.call.write(b);
@@ -651,7 +671,11 @@ impl Coded for LoggedCall {
             ServerInput::Session(session) => session.0,
             ServerInput::CheckedWith(number) => number,
             ServerInput::WasDone(done) => 1 + u64::from(done),
+            ServerInput::Tick(_) => 1,
         });
+        if let ServerInput::Tick(position) = self.server_input {
+            position.write(b);
+        }
     }
 
     fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
@@ -666,6 +690,7 @@ impl Coded for LoggedCall {
                 number,
             ) => ServerInput::CheckedWith(number),
             (Call::IdempotencyOnce(_), number @ 1..=2) => ServerInput::WasDone(number == 2),
+            (Call::ScheduleRun(_), 1) => ServerInput::Tick(Coded::read(r, subject)?),
             (_, number) => {
                 return Err(DecodeError::UnknownNumber {
                     subject: "server input of a call",
@@ -708,7 +733,7 @@ coded_struct! {
 
 coded_struct! {
     /// A tick of a schedule that has become due. Only the leader proposes it.
-    #[derive(Eq)]
+    #[derive(Default, Eq)]
     pub struct ScheduleTick as "a tick" {
         pub name: Box<str>,
         /// The revision of the schedule's last change, as the leader read it.
@@ -721,6 +746,24 @@ coded_struct! {
         pub run: bool,
         /// The time of the following tick.
         pub next: u64,
+    }
+    since version 2 {
+        /// The due ticks that do not run. They include `at` if it is skipped.
+        pub missed: Option<TickRange>,
+        /// If the job is enqueued, it dismisses all missed ticks.
+        pub recovers: bool,
+    }
+}
+
+coded_struct! {
+    /// Consecutive ticks of a calendar.
+    #[derive(Copy, Eq)]
+    pub struct TickRange as "a range of ticks" {
+        pub first: u64,
+        /// The last tick, or a later instant if the ticks are not counted.
+        pub last: u64,
+        /// Zero if a rule has made the range, and so could not count its ticks.
+        pub count: u64,
     }
 }
 

@@ -311,8 +311,10 @@ impl Machine {
                     enqueue.jobs.iter().filter_map(|job| WorkKey::of_job(&enqueue.queue, job));
                 keys.any(|key| self.is_new_key(txn, &key))
             }
-            Call::Reserve(reserve) => {
-                WorkKey::of_reservation(reserve).is_some_and(|key| self.is_new_key(txn, &key))
+            Call::Reserve(reserve) => WorkKey::in_pool(&reserve.pool, &reserve.key)
+                .is_some_and(|key| self.is_new_key(txn, &key)),
+            Call::PoolReturn(it) => {
+                WorkKey::of_refund(it).is_some_and(|key| self.is_new_key(txn, &key))
             }
             _ => false,
         }

@@ -130,7 +130,11 @@ fn only_finalizes(op: &Op) -> bool {
         Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).all(only_finalizes),
         Op::Tree(write) => write.only_finalizes(),
         Op::Consul(write) => write.only_finalizes(),
-        Op::Call(logged) => logged.call.only_finalizes() || is_worker_call(op),
+        Op::Call(logged) => match &logged.call {
+            // Each refund leaves a record of its own.
+            Call::PoolReturn(it) => it.refund.is_empty(),
+            call => call.only_finalizes() || is_worker_call(op),
+        },
         _ => true,
     }
 }

@@ -5,19 +5,20 @@
 //! file's records that it has not reached yet.
 //!
 //! Rows in the record store keep the id of their file, so a list reads them in that file's place.
+//!
+//! The sales of a pool are records too, and are listed in the same way: see [`RecordList`].
 
 use std::fmt;
 use std::ops::Bound;
 
-use prost::Message as _;
-use tenure_wire::tenure::v1::{
-    self, IdempotencyListReply as Reply, IdempotencyListRequest as Request,
-};
+use prost::Message;
+use tenure_wire::Method;
+use tenure_wire::tenure::v1::{self, IdempotencyListReply, IdempotencyListRequest};
 
 use crate::entry::rule_error::{RuleError, ensure, text};
 use crate::rules::archive::FinishedRecord;
 use crate::rules::idempotency::object_name;
-use crate::rules::pages::{PAGE_BYTES, page, page_limit};
+use crate::rules::pages::{PAGE_BYTES, page, page_limit, start_after};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::store::reads::{StoreQuery, scope_hash};
 use crate::rules::work_keys::is_work_key;
@@ -28,6 +29,36 @@ use crate::types::LogTime;
 /// The names of the states that [`IdempotencyRecord::state_at`] returns.
 const STATES: [&str; 7] =
     ["running", "abandoned", "needs-reconcile", "skipped", "released", "completed", "failed"];
+
+/// A request for a list of records. Its reply is a page.
+pub trait RecordList: Method + Clone {
+    type Item: Message;
+
+    /// Whether the records are those that reservations leave. No permission covers their names, so
+    /// the call as a whole is authorized.
+    const IS_OF_WORK_KEYS: bool;
+
+    /// The scope and the prefix of the keys to list. `None` for all scopes.
+    fn names(&self) -> Option<(String, &str)>;
+
+    fn page_limit(&self) -> Option<u32>;
+
+    /// Whether finished records can be among the items. Only they move to files.
+    fn wants_finished(&self) -> bool;
+
+    /// The item for a live record, if the list selects it.
+    fn item(
+        &self,
+        view: &QueryContext<'_>,
+        name: &[u8],
+        record: &IdempotencyRecord,
+    ) -> Option<Self::Item>;
+
+    /// The items of a page, and its token.
+    fn parts(page: &Self::Reply) -> (&[Self::Item], &str);
+
+    fn parts_mut(page: &mut Self::Reply) -> (&mut Vec<Self::Item>, &mut String);
+}
 
 /// A position in a list. Its text is the page token.
 #[derive(Debug, Default, PartialEq)]
@@ -90,39 +121,82 @@ impl Cursor {
     }
 }
 
-impl Read for Request {
-    fn read(&self, view: &QueryContext<'_>) -> Result<Reply, RuleError> {
-        page_limit(self.limit)?;
+impl Read for IdempotencyListRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<IdempotencyListReply, RuleError> {
         let is_one = !self.all_scopes || (self.prefix.is_empty() && self.scope.is_empty());
         ensure(is_one, "all_scopes", "set `all_scopes`, or one scope and a prefix")?;
         let is_state = self.state.is_empty() || STATES.contains(&&*self.state);
         ensure(is_state, "state", &format!("unknown state: use one of {}", STATES.join(", ")))?;
 
-        let cursor = if self.after.is_empty() {
-            let file = view.machine.revision().0 + 1;
-            Cursor { began: view.machine.stamp, first_new_file: file, file, ..Cursor::default() }
-        } else {
-            Cursor::parse(&self.after)
-                .ok_or_else(|| RuleError::invalid("after", "use the `next` of the previous page"))?
-        };
-        let phase = cursor.phase();
-        Ok(view.continue_list(self, Reply::default(), cursor, phase))
+        view.list_records(self, &self.after)
     }
 }
 
-fn name_prefix(list: &Request) -> Vec<u8> {
-    if list.all_scopes { Vec::new() } else { object_name(&list.scope, &list.prefix) }
+impl RecordList for IdempotencyListRequest {
+    type Item = v1::IdempotencyRecord;
+
+    const IS_OF_WORK_KEYS: bool = false;
+
+    fn names(&self) -> Option<(String, &str)> {
+        (!self.all_scopes).then(|| (self.scope.clone(), &*self.prefix))
+    }
+
+    fn page_limit(&self) -> Option<u32> {
+        self.limit
+    }
+
+    fn wants_finished(&self) -> bool {
+        matches!(&*self.state, "" | "completed" | "failed")
+    }
+
+    fn item(
+        &self,
+        view: &QueryContext<'_>,
+        name: &[u8],
+        record: &IdempotencyRecord,
+    ) -> Option<Self::Item> {
+        let has_state =
+            self.state.is_empty() || record.state_at(view.machine.stamp) == Some(&self.state);
+        let key = || ObjectKey::of::<IdempotencyRecord>(view.namespace, name);
+        has_state.then(|| view.record_message(&key(), record))
+    }
+
+    fn parts(page: &Self::Reply) -> (&[Self::Item], &str) {
+        (&page.records, &page.next)
+    }
+
+    fn parts_mut(page: &mut Self::Reply) -> (&mut Vec<Self::Item>, &mut String) {
+        (&mut page.records, &mut page.next)
+    }
+}
+
+pub(super) fn invalid_page_token() -> RuleError {
+    RuleError::invalid("after", "use the `next` of the previous page")
+}
+
+fn name_prefix(list: &impl RecordList) -> Vec<u8> {
+    list.names().map(|(scope, prefix)| object_name(&scope, prefix)).unwrap_or_default()
+}
+
+fn cursor_of<L: RecordList>(page: &L::Reply) -> Option<Cursor> {
+    Cursor::parse(L::parts(page).1)
+}
+
+/// The page with its token. Without a cursor, the list is complete.
+fn with_cursor<L: RecordList>(mut page: L::Reply, cursor: Option<&Cursor>) -> L::Reply {
+    *L::parts_mut(&mut page).1 = cursor.map(Cursor::to_string).unwrap_or_default();
+    page
 }
 
 /// How many more records fit into a page.
-fn capacity(list: &Request, page: &Reply) -> usize {
-    let limit = page_limit(list.limit).ok().filter(|_| page.encoded_len() < PAGE_BYTES);
-    limit.unwrap_or(0).saturating_sub(page.records.len())
+fn capacity<L: RecordList>(list: &L, page: &L::Reply) -> usize {
+    let limit = page_limit(list.page_limit()).ok().filter(|_| page.encoded_len() < PAGE_BYTES);
+    limit.unwrap_or(0).saturating_sub(L::parts(page).0.len())
 }
 
 /// The record file with which a page continues, unless the page is full or complete.
-pub fn file_of_page(list: &Request, page: &Reply) -> Option<u64> {
-    let cursor = Cursor::parse(&page.next)?;
+pub fn file_of_page<L: RecordList>(list: &L, page: &L::Reply) -> Option<u64> {
+    let cursor = cursor_of::<L>(page)?;
     (cursor.is_in_file && capacity(list, page) > 0).then_some(cursor.file)
 }
 
@@ -136,18 +210,36 @@ enum Phase {
 }
 
 impl QueryContext<'_> {
+    /// The first page of a list, or the one after the token `after`.
+    pub(super) fn list_records<L: RecordList>(
+        &self,
+        list: &L,
+        after: &str,
+    ) -> Result<L::Reply, RuleError> {
+        page_limit(list.page_limit())?;
+        let cursor = if after.is_empty() {
+            let file = self.machine.revision().0 + 1;
+            Cursor { began: self.machine.stamp, first_new_file: file, file, ..Cursor::default() }
+        } else {
+            Cursor::parse(after).ok_or_else(invalid_page_token)?
+        };
+
+        let phase = cursor.phase();
+        Ok(self.continue_list(list, L::Reply::default(), cursor, phase))
+    }
+
     /// Fills a page with records from memory, until it is full or a file is next. Rules cannot read
     /// files, so the page's cursor then names the file, and the member reads it.
     ///
     /// A list has two phases: first memory, with the files that were written since the list began,
     /// and then the older files.
-    fn continue_list(
+    fn continue_list<L: RecordList>(
         &self,
-        list: &Request,
-        mut reply: Reply,
+        list: &L,
+        mut reply: L::Reply,
         mut cursor: Cursor,
         phase: Phase,
-    ) -> Reply {
+    ) -> L::Reply {
         let file = self.next_file(list, &cursor, phase);
         if file != Some(cursor.file) {
             cursor.after_in_file.clear();
@@ -155,25 +247,30 @@ impl QueryContext<'_> {
         cursor.is_in_file = file.is_some();
         if let Some(file) = file {
             cursor.file = file;
-            return Reply { next: cursor.to_string(), ..reply };
+            return with_cursor::<L>(reply, Some(&cursor));
         }
 
         // After the last old file, the list is complete.
         if phase == Phase::OldFiles {
-            return Reply { next: String::new(), ..reply };
+            return with_cursor::<L>(reply, None);
         }
         let max = capacity(list, &reply);
         if max == 0 {
-            return Reply { next: cursor.to_string(), ..reply };
+            return with_cursor::<L>(reply, Some(&cursor));
         }
 
         let prefix = name_prefix(list);
-        let items = self
-            .visible::<IdempotencyRecord>(&prefix, &cursor.after_in_memory)
-            .filter(|(key, _)| !is_work_key(key.name()))
+        let after = &cursor.after_in_memory;
+        let in_memory = if L::IS_OF_WORK_KEYS {
+            Box::new(self.machine.objects.list(self.namespace, &prefix, start_after(after)))
+        } else {
+            self.visible::<IdempotencyRecord>(&prefix, after)
+        };
+        let items = in_memory
+            .filter(|(key, _)| is_work_key(key.name()) == L::IS_OF_WORK_KEYS)
             .map(|(key, record)| self.list_item(list, &cursor, key, record));
         let (records, last) = page(items, max);
-        reply.records.extend(records);
+        L::parts_mut(&mut reply).0.extend(records);
         cursor.after_in_memory = last;
 
         // `page` returns an empty name once it has reached the end.
@@ -181,13 +278,12 @@ impl QueryContext<'_> {
         if is_memory_done {
             return self.continue_list(list, reply, Cursor { file: 0, ..cursor }, Phase::OldFiles);
         }
-        Reply { next: cursor.to_string(), ..reply }
+        with_cursor::<L>(reply, Some(&cursor))
     }
 
     /// The first file, from the cursor's on, that this phase of the list must read.
-    fn next_file(&self, list: &Request, cursor: &Cursor, phase: Phase) -> Option<u64> {
-        let wants_finished = matches!(&*list.state, "" | "completed" | "failed");
-        if !wants_finished || !self.caller().sees_namespace(self.namespace) {
+    fn next_file<L: RecordList>(&self, list: &L, cursor: &Cursor, phase: Phase) -> Option<u64> {
+        if !list.wants_finished() || !self.caller().sees_namespace(self.namespace) {
             return None;
         }
 
@@ -200,16 +296,23 @@ impl QueryContext<'_> {
                 &[],
                 Bound::Included(&from[..]),
             );
-            files.next().map(|(key, _)| file_id(key))?
+            let has_work_keys =
+                |file: &RecordFile| file.algorithms.iter().any(|name| is_work_key(name.as_bytes()));
+            file_id(files.find(|(_, file)| !L::IS_OF_WORK_KEYS || has_work_keys(file))?.0)
         };
         (phase == Phase::Memory || file < cursor.first_new_file).then_some(file)
     }
 
     /// Adds to a page the matching `records` of the file that [`file_of_page`] has named, unless
     /// that has moved to the record store.
-    pub fn list_archived(&self, list: &Request, reply: Reply, records: &[FinishedRecord]) -> Reply {
+    pub fn list_archived<L: RecordList>(
+        &self,
+        list: &L,
+        reply: L::Reply,
+        records: &[FinishedRecord],
+    ) -> L::Reply {
         let Some(cursor) =
-            Cursor::parse(&reply.next).filter(|cursor| !self.machine.is_in_store(cursor.file))
+            cursor_of::<L>(&reply).filter(|cursor| !self.machine.is_in_store(cursor.file))
         else {
             return reply;
         };
@@ -221,26 +324,29 @@ impl QueryContext<'_> {
     }
 
     /// What to read if the file that [`file_of_page`] has named is in the record store.
-    pub fn store_query_of_page(&self, list: &Request, page: &Reply) -> Option<StoreQuery> {
-        let cursor =
-            Cursor::parse(&page.next).filter(|cursor| self.machine.is_in_store(cursor.file))?;
+    pub fn store_query_of_page<L: RecordList>(
+        &self,
+        list: &L,
+        page: &L::Reply,
+    ) -> Option<StoreQuery> {
+        let cursor = cursor_of::<L>(page).filter(|cursor| self.machine.is_in_store(cursor.file))?;
         let last =
             if cursor.file < cursor.first_new_file { cursor.first_new_file - 1 } else { u64::MAX };
         Some(StoreQuery::NextFile {
             namespace: self.namespace,
-            scope: (!list.all_scopes).then(|| scope_hash(list.scope.as_bytes())),
+            scope: list.names().map(|(scope, _)| scope_hash(scope.as_bytes())),
             files: cursor.file..=last.min(self.machine.dropped_to_store().0),
         })
     }
 
     /// Adds to a page the matching rows of `stored`, which the store has returned for `query`.
-    pub fn list_stored(
+    pub fn list_stored<L: RecordList>(
         &self,
-        list: &Request,
-        reply: Reply,
+        list: &L,
+        reply: L::Reply,
         query: &StoreQuery,
-    ) -> Result<Reply, RuleError> {
-        let Some(mut cursor) = Cursor::parse(&reply.next) else { return Ok(reply) };
+    ) -> Result<L::Reply, RuleError> {
+        let Some(mut cursor) = cursor_of::<L>(&reply) else { return Ok(reply) };
         let StoreQuery::NextFile { files, .. } = query else { return Ok(reply) };
 
         // Without any row, all files of the query are done.
@@ -260,13 +366,13 @@ impl QueryContext<'_> {
     }
 
     /// Continues a page with the cursor's file. Each record is built only if the page reaches it.
-    fn list_file<'k>(
+    fn list_file<'k, L: RecordList>(
         &self,
-        list: &Request,
-        mut reply: Reply,
+        list: &L,
+        mut reply: L::Reply,
         mut cursor: Cursor,
         records: impl Iterator<Item = (&'k ObjectKey, impl Fn() -> Option<IdempotencyRecord>)>,
-    ) -> Reply {
+    ) -> L::Reply {
         // Skip the records that the list has already passed, in this file or while they were in
         // memory.
         let prefix = name_prefix(list);
@@ -276,8 +382,8 @@ impl QueryContext<'_> {
             key.is_among(IdempotencyRecord::KIND, self.namespace, &prefix)
                 && *key.name() > *cursor.after_in_memory
                 && *key.name() > *cursor.after_in_file
-                && !is_work_key(key.name())
-                && caller.sees(Kind::Idempotency, scope)
+                && is_work_key(key.name()) == L::IS_OF_WORK_KEYS
+                && (L::IS_OF_WORK_KEYS || caller.sees(Kind::Idempotency, scope))
         };
         let mut wanted: Vec<_> = records.filter(|(key, _)| is_wanted(key)).collect();
         wanted.sort_unstable_by_key(|(key, _)| *key);
@@ -286,7 +392,7 @@ impl QueryContext<'_> {
             .into_iter()
             .filter_map(|(key, record)| Some(self.list_item(list, &cursor, key, &record()?)));
         let (more, last) = page(items, capacity(list, &reply));
-        reply.records.extend(more);
+        L::parts_mut(&mut reply).0.extend(more);
 
         let phase = cursor.phase();
         let is_file_done = last.is_empty();
@@ -297,18 +403,16 @@ impl QueryContext<'_> {
     }
 
     /// The name of a record, and its message if the list selects it.
-    fn list_item(
+    fn list_item<L: RecordList>(
         &self,
-        list: &Request,
+        list: &L,
         cursor: &Cursor,
         key: &ObjectKey,
         record: &IdempotencyRecord,
-    ) -> (Vec<u8>, Option<v1::IdempotencyRecord>) {
-        let has_state = record
-            .state_at(self.machine.stamp)
-            .is_some_and(|state| list.state.is_empty() || list.state == state);
-        let is_listed = has_state && record.first <= cursor.began;
-        (key.name().to_vec(), is_listed.then(|| self.record_message(key, record)))
+    ) -> (Vec<u8>, Option<L::Item>) {
+        let is_listed =
+            record.state_at(self.machine.stamp).is_some() && record.first <= cursor.began;
+        (key.name().to_vec(), is_listed.then(|| list.item(self, key.name(), record)).flatten())
     }
 }
 

@@ -12,13 +12,14 @@
 //!
 //! A call with `confirm` takes its units without a hold, so a crash cannot leave it halfway.
 //!
-//! Later calls name a hold by its number and its token. The end of a hold is remembered for a
-//! minute, so that a repeated call succeeds again.
+//! Later calls name a hold by its number and its token, or by its key. The end of a hold is
+//! remembered for a minute, so that a repeated call succeeds again.
 //!
 //! # Keys
 //!
 //! A reservation with an idempotency key takes units once: see `work_keys.rs`. A repeat is refused
-//! while the first call holds or waits, so two callers never share a hold, or cancel each other's.
+//! while the first call holds or waits, so two callers never share a hold by accident. A confirmed
+//! key is a sale: see `sales.rs`.
 //!
 //! # Waiting
 //!
@@ -45,7 +46,8 @@ use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit, start_after};
 use crate::rules::reads::{QueryContext, Read};
-use crate::rules::work_keys::{WorkEnd, check_key};
+use crate::rules::sales::{RETURNED, no_hold};
+use crate::rules::work_keys::{KEY_RETENTION_DEFAULT_MS, check_key, check_key_retention};
 use crate::state::Machine;
 use crate::tables::locks::OwnerKey;
 use crate::tables::permissions::Verb;
@@ -66,15 +68,24 @@ const HOLD_MS_DEFAULT: u64 = 60_000;
 const KEPT_MS: u64 = 60_000;
 /// When a repeat should ask again whether the first call has ended.
 const REPEAT_AFTER_MS: u64 = 500;
-/// The values of `WorkEnd::state`.
-const CONFIRMED: u32 = 1;
-pub(super) const RETURNED: u32 = 2;
 
 impl Pool {
     /// The number of units that can be reserved now, ignoring waiters.
     pub fn available(&self) -> u64 {
         let taken = self.held + self.confirmed;
         self.capacity.checked_sub(taken).expect("a pool never gives more than it has")
+    }
+
+    pub(super) fn retention_ms(&self) -> u64 {
+        if self.key_retention_ms == 0 { KEY_RETENTION_DEFAULT_MS } else { self.key_retention_ms }
+    }
+
+    fn key_of(&self, reserve: &v1::ReserveRequest) -> Option<WorkKey> {
+        // A pool's own retention is a promise about every sale, so a call can only exceed it.
+        let retention_ms = reserve
+            .key_retention_ms
+            .map_or(self.retention_ms(), |ms| ms.max(self.key_retention_ms));
+        WorkKey::of_sale(&reserve.pool, &reserve.key, reserve.quantity, retention_ms)
     }
 
     /// The pool after a hold of this size has ended, or was confirmed.
@@ -95,6 +106,7 @@ impl Pool {
             waiter_count,
             create_revision: self.created.0,
             waited_ms: 0,
+            key_retention_ms: self.key_retention_ms,
         }
     }
 
@@ -111,7 +123,7 @@ impl Pool {
     }
 
     /// An error that includes the state of the pool.
-    fn refuse(&self, code: RuleErrorCode, name: &str, reason: String) -> RuleError {
+    pub(super) fn refuse(&self, code: RuleErrorCode, name: &str, reason: String) -> RuleError {
         let refusal =
             RuleError::new(code, reason).fact("name", name).fact("capacity", self.capacity);
         refusal
@@ -130,22 +142,54 @@ impl Pool {
 // ---- Pools ----
 
 impl Rule for v1::PoolCreateRequest {
+    fn since(&self) -> u16 {
+        if self.if_absent || self.key_retention_ms.is_some() { 2 } else { 1 }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
+        check_key_retention(self.key_retention_ms)?;
         check_capacity("capacity", self.capacity)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
         let key = commit.object_key::<Pool>(self.name.as_bytes());
         if let Some(pool) = commit.object::<Pool>(&key) {
+            if self.if_absent {
+                return commit.configure_pool(&self.name, self.key_retention_ms);
+            }
             let reason = format!("pool `{}` already exists", self.name);
             return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
         }
-        let created = commit.issue_token(&key)?;
-        let pool =
-            Pool { capacity: self.capacity, held: 0, confirmed: 0, granted: commit.m.gap, created };
+
+        let pool = Pool {
+            capacity: self.capacity,
+            held: 0,
+            confirmed: 0,
+            granted: commit.m.gap,
+            created: commit.issue_token(&key)?,
+            key_retention_ms: self.key_retention_ms(),
+        };
         commit.put_object(&key, pool);
         Ok(pool.reply(&self.name))
+    }
+}
+
+impl Rule for v1::PoolConfigureRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn since(&self) -> u16 {
+        2
+    }
+
+    fn check(&self) -> Result<(), RuleError> {
+        check_pool("name", &self.name)?;
+        ensure(self.key_retention_ms.is_some(), "key_retention_ms", "specify the retention")?;
+        check_key_retention(self.key_retention_ms)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
+        commit.configure_pool(&self.name, self.key_retention_ms)
     }
 }
 
@@ -182,30 +226,30 @@ impl Rule for v1::PoolRestockRequest {
 impl Rule for v1::PoolReturnRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn since(&self) -> u16 {
+        if self.refund.is_empty() { 1 } else { 2 }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
         check_key(&self.key, None)?;
+        let reason = "a refund's id can have at most 512 bytes, and no zero byte";
+        ensure(check_key(&self.refund, None).is_ok(), "refund", reason)?;
+        let has_sale = self.refund.is_empty() || !self.key.is_empty();
+        ensure(has_sale, "refund", "a refund needs the `key` of its sale")?;
         check_quantity(self.quantity)
     }
 
     /// Gives confirmed units back to their pool, and serves the waiters.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
         let (key, pool) = commit.pool(&self.name)?;
-
-        // With the key of its reservation, a return counts only once.
-        let Self { name, key: text, quantity, .. } = self.clone();
-        let reserve = v1::ReserveRequest { pool: name, key: text, quantity, ..Default::default() };
-        if let Some(work_key) = WorkKey::of_reservation(&reserve) {
-            let end = commit.ended_work(key.namespace(), &work_key, pool.created)?;
-            let (end, _) =
-                end.ok_or_else(|| RuleError::not_found("confirmed reservation", &self.key))?;
-            if end.state == RETURNED {
-                return Ok(pool.reply(&self.name));
-            }
-            commit.end_work(key.namespace(), &work_key, WorkEnd { state: RETURNED, ..end }, 0);
+        let units =
+            if self.key.is_empty() { self.quantity } else { commit.return_sale(self, pool)? };
+        if units == 0 {
+            return Ok(pool.reply(&self.name));
         }
 
-        let Some(confirmed) = pool.confirmed.checked_sub(self.quantity) else {
+        let Some(confirmed) = pool.confirmed.checked_sub(units) else {
             let reason = format!("only {} of `{}` are confirmed", pool.confirmed, self.name);
             return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
         };
@@ -308,7 +352,7 @@ impl Rule for v1::ReserveRequest {
         }
 
         let (key, mut pool) = commit.pool(&self.pool)?;
-        let work_key = WorkKey::of_reservation(self);
+        let work_key = pool.key_of(self);
         if let Some(work_key) = &work_key {
             let repeat = commit.repeat_reservation(&key, pool, self, work_key)?;
             let first = repeat.as_ref().map(|reply| Revision(reply.token));
@@ -349,7 +393,14 @@ impl Rule for v1::ReserveRequest {
                     "`{name}` has {available} units left, and {waiters} callers wait before you"
                 ),
             };
-            let refusal = pool.refuse(RuleErrorCode::Held, name, reason);
+
+            // Callers take HELD for "sold out", and may end an order for good.
+            let is_behind = self.confirm && self.quantity <= available;
+            let refusal = if is_behind && commit.m.cluster_version >= 2 {
+                pool.refuse(RuleErrorCode::InFlight, name, reason).retry_after(REPEAT_AFTER_MS)
+            } else {
+                pool.refuse(RuleErrorCode::Held, name, reason)
+            };
             return Err(refusal.fact("waiters", waiters).into());
         }
 
@@ -362,15 +413,48 @@ impl Rule for v1::ReserveRequest {
 impl Rule for v1::ReservationConfirmRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn since(&self) -> u16 {
+        if self.key.is_empty() { 1 } else { 2 }
+    }
+
+    fn clear_version_2_fields(&mut self) {
+        if self.id != 0 {
+            self.key.clear();
+            self.quantity = 0;
+        }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
-        HoldRef::new(&self.pool, self.id, self.token).check()
+        // The key may stand beside the id, to recognise the sale when the hold is forgotten.
+        let key = if self.id == 0 { &*self.key } else { "" };
+        HoldRef::new(&self.pool, self.id, self.token).check(key)?;
+        check_key(&self.key, None)?;
+
+        if self.key.is_empty() {
+            return ensure(self.quantity == 0, "quantity", "a quantity needs a `key`");
+        }
+        ensure(self.quantity > 0, "quantity", "specify how many units the buyer has paid for")?;
+        check_quantity(self.quantity)
     }
 
     /// Turns held units into confirmed ones. The hold is kept for a while, so that a repeat
     /// succeeds.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationReply, Rejection> {
-        let at = HoldRef::new(&self.pool, self.id, self.token);
+        let (_, pool) = commit.pool(&self.pool)?;
+        if commit.is_sold(self, pool)? {
+            let reply = reply_without_hold(HoldState::Confirmed, pool);
+            return Ok(v1::ReservationReply { id: self.id, quantity: self.quantity, ..reply });
+        }
+
+        let at = match self.id {
+            0 => commit
+                .hold_ref(&self.pool, &self.key)
+                .ok_or_else(|| no_hold(&self.pool, &self.key))?,
+            id => HoldRef::new(&self.pool, id, self.token),
+        };
         let (key, hold, pool) = commit.find_hold(at)?;
+        let has_key = hold.key.as_ref().is_some_and(|key| key.text() == self.key);
+        ensure(has_key || self.key.is_empty(), "key", "the hold with this id has another key")?;
         match hold.state {
             HoldState::Confirmed => return Ok(commit.hold_reply(at, &hold, pool)),
             HoldState::Cancelled | HoldState::Expired => return Err(at.refuse_ended(&hold)),
@@ -393,12 +477,19 @@ impl Rule for v1::ReservationConfirmRequest {
 impl Rule for v1::ReservationCancelRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn since(&self) -> u16 {
+        if self.key.is_empty() { 1 } else { 2 }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
-        HoldRef::new(&self.pool, self.id, self.token).check()
+        HoldRef::new(&self.pool, self.id, self.token).check(&self.key)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationReply, Rejection> {
         let at = HoldRef::new(&self.pool, self.id, self.token);
+        let Some(at) = commit.named_hold(at, &self.key)? else {
+            return Ok(reply_without_hold(HoldState::Cancelled, commit.pool(&self.pool)?.1));
+        };
         let (key, hold, pool) = commit.find_hold(at)?;
         match hold.state {
             // The hold's units are already back in the pool.
@@ -422,13 +513,18 @@ impl Rule for v1::ReservationCancelRequest {
 impl Rule for v1::ReservationExtendRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn since(&self) -> u16 {
+        if self.key.is_empty() { 1 } else { 2 }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
-        HoldRef::new(&self.pool, self.id, self.token).check()?;
+        HoldRef::new(&self.pool, self.id, self.token).check(&self.key)?;
         check_hold_ms(self.hold_ms)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationReply, Rejection> {
         let at = HoldRef::new(&self.pool, self.id, self.token);
+        let at = commit.named_hold(at, &self.key)?.ok_or_else(|| no_hold(&self.pool, &self.key))?;
         let (key, mut hold, pool) = commit.find_hold(at)?;
         if hold.state != HoldState::Held {
             return Err(at.refuse_ended(&hold));
@@ -498,6 +594,19 @@ impl Commit<'_> {
         let key = self.object_key::<Pool>(name.as_bytes());
         let pool = self.object::<Pool>(&key).copied();
         pool.map(|pool| (key, pool)).ok_or_else(|| RuleError::not_found("pool", name))
+    }
+
+    fn configure_pool(
+        &mut self,
+        name: &str,
+        key_retention_ms: Option<u64>,
+    ) -> Result<v1::PoolReply, Rejection> {
+        let (key, mut pool) = self.pool(name)?;
+        if let Some(ms) = key_retention_ms.filter(|ms| *ms != pool.key_retention_ms) {
+            pool.key_retention_ms = ms;
+            self.put_object(&key, pool);
+        }
+        Ok(pool.reply(name))
     }
 
     fn wait_for_units(
@@ -644,13 +753,6 @@ impl Commit<'_> {
         }
     }
 
-    /// Remembers that a key has its units, so that a repeat takes no more.
-    fn confirm_key(&mut self, key: &WorkKey, token: Revision, quantity: u64) {
-        let end =
-            WorkEnd { revision: token, index: quantity.try_into().unwrap_or(0), state: CONFIRMED };
-        self.end_work(self.txn.namespace, key, end, 0);
-    }
-
     /// Takes available units for a new hold. The caller stores the pool.
     fn grant_hold(
         &mut self,
@@ -673,7 +775,7 @@ impl Commit<'_> {
             since: self.m.stamp,
             state: HoldState::Held,
             until: self.m.stamp.plus(hold_ms),
-            key: WorkKey::of_reservation(reserve).map(Box::new),
+            key: pool.key_of(reserve).map(Box::new),
         };
 
         let effect_key = hold
@@ -696,6 +798,22 @@ impl Commit<'_> {
             confirmed: false,
             effect_key,
         }
+    }
+
+    /// The number and the token of the open hold that has this key.
+    fn hold_ref<'a>(&self, pool: &'a str, key: &str) -> Option<HoldRef<'a>> {
+        let (id, hold) = self.m.hold_with_key(self.txn.namespace, pool, key)?;
+        (hold.until > self.m.stamp).then(|| HoldRef::new(pool, id, hold.token.0))
+    }
+
+    /// The hold that a call names: the one with `key`, or `at` if there is no key. `None` if the
+    /// key has no hold. A key that is sold is refused.
+    fn named_hold<'a>(&self, at: HoldRef<'a>, key: &str) -> Result<Option<HoldRef<'a>>, RuleError> {
+        if key.is_empty() {
+            return Ok(Some(at));
+        }
+        self.check_unsold(at.pool, key, self.pool(at.pool)?.1)?;
+        Ok(self.hold_ref(at.pool, key))
     }
 
     /// The hold that the caller names. A wrong token is refused with FENCED.
@@ -764,9 +882,12 @@ impl<'a> HoldRef<'a> {
         Self { pool, id, token }
     }
 
-    fn check(self) -> Result<(), RuleError> {
-        ensure(self.id != 0, "id", "specify the id and the token of the hold")?;
-        ensure(self.token != 0, "token", "specify the id and the token of the hold")?;
+    /// Refuses a call unless it names its hold in exactly one way: by this, or by `key`.
+    fn check(self, key: &str) -> Result<(), RuleError> {
+        let reason = "specify either the key of the hold, or its id and its token";
+        ensure((self.id == 0) != key.is_empty(), "id", reason)?;
+        ensure((self.token == 0) != key.is_empty(), "token", reason)?;
+        check_key(key, None)?;
         check_pool("pool", self.pool)
     }
 
@@ -784,6 +905,10 @@ impl<'a> HoldRef<'a> {
     }
 }
 
+fn reply_without_hold(state: HoldState, pool: Pool) -> v1::ReservationReply {
+    v1::ReservationReply { state: state.into(), available: pool.available(), ..Default::default() }
+}
+
 fn state_name(state: HoldState) -> String {
     state.as_str_name().to_lowercase()
 }
@@ -796,7 +921,7 @@ fn reserve_request(waiter: &Waiter) -> Option<&v1::ReserveRequest> {
     }
 }
 
-fn check_pool(field: &str, name: &str) -> Result<(), RuleError> {
+pub(super) fn check_pool(field: &str, name: &str) -> Result<(), RuleError> {
     check_name(field, name)?;
     ensure(!name.contains('\0'), field, "the name of a pool cannot contain a zero byte")
 }
@@ -863,6 +988,18 @@ impl Read for v1::PoolListRequest {
 }
 
 impl Machine {
+    /// The open hold that has this key, and its number.
+    pub(crate) fn hold_with_key(
+        &self,
+        namespace: NamespaceId,
+        pool: &str,
+        key: &str,
+    ) -> Option<(u64, &Hold)> {
+        let record_key = WorkKey::in_pool(pool, key)?.record_key(namespace);
+        let hold_key = self.objects.indexes.open_keys.get(&record_key)?;
+        Some((hold_number(hold_key), self.objects.get(hold_key)?))
+    }
+
     /// The waiters for units of a pool, in the order in which they are served.
     pub fn pool_waiters(
         &self,
@@ -905,6 +1042,7 @@ impl Machine {
                 owner_id: hold.owner.to_string(),
                 age_ms: self.stamp.0 - hold.since.0,
                 remaining_ms: hold.until.0.saturating_sub(self.stamp.0),
+                key: hold.key.as_ref().map_or("", |key| key.text()).to_owned(),
             },
         )
     }

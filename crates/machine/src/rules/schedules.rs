@@ -10,10 +10,10 @@
 //!
 //! # Missed ticks
 //!
-//! After an outage, the last missed tick runs late, unless the schedule limits that.
-//! Ticks during a pause are never made up for. If the queue refuses a job, the tick stays due, and
-//! the schedule shows why. Whether the job itself is too large is checked when the schedule is put,
-//! including the headers that ticks add.
+//! After an outage, the last due tick runs late, unless the schedule limits that. The others are
+//! missed: see `missed_ticks.rs`. If the queue refuses a job, the tick stays due, and the schedule
+//! shows why. Whether the job itself is too large is checked when the schedule is put, including
+//! the headers that ticks add.
 //!
 //! # Limits
 //!
@@ -35,8 +35,8 @@ use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{
-    BACKOFF, DEAD, JOB_STATES, Job, JobState, LEASED, ObjectKey, RunOutcome, Schedule, TickFailure,
-    WAITING, WorkKey,
+    BACKOFF, DEAD, JOB_STATES, Job, JobState, LEASED, MissedRange, ObjectKey, RunOutcome, Schedule,
+    TickFailure, WAITING, WorkKey,
 };
 use crate::types::*;
 
@@ -47,7 +47,7 @@ const NAME_MAX: usize = 240;
 const CALENDAR_MAX: usize = 255;
 const GRACE_MAX_MS: u64 = 86_400_000;
 /// A tick that is late by no more than this is not shown as late.
-const LATE_MS: u64 = 1_000;
+pub(super) const LATE_MS: u64 = 1_000;
 /// A schedule is shown as waiting if the jobs of its queue wait longer than this for a worker.
 const BACKLOG_MS: u64 = 60_000;
 /// So it is if this many runs were enqueued, and none has ended for that long.
@@ -146,8 +146,8 @@ impl Rule for v1::SchedulePutRequest {
                 // from now.
                 let is_same =
                     old.plan.calendar == plan.calendar && old.plan.time_zone == plan.time_zone;
-                let next = old.next.filter(|_| is_same);
-                Schedule { plan, changed, next, tick_failure: None, ..old }
+                let old = if is_same { old } else { commit.stop_calendar(old) };
+                Schedule { plan, changed, tick_failure: None, ..old }
             }
             None => Schedule { plan, changed, ..Schedule::default() },
         };
@@ -196,11 +196,20 @@ impl Rule for v1::ScheduleResumeRequest {
 }
 
 impl Rule for v1::ScheduleRunRequest {
+    fn since(&self) -> u16 {
+        if self.at_unix_ms.is_some() { 2 } else { 1 }
+    }
+
     fn check(&self) -> Result<(), RuleError> {
-        check_name("name", &self.name)
+        check_name("name", &self.name)?;
+        ensure(self.at_unix_ms.is_some() || !self.force, "force", "it needs the time of a tick")
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ScheduleRunReply, Rejection> {
+        if let Some(at) = self.at_unix_ms {
+            let job = commit.run_tick(&self.name, at, self.force)?;
+            return Ok(v1::ScheduleRunReply { job: Some(job), ..Default::default() });
+        }
         let (key, schedule) = commit.schedule(&self.name)?;
 
         // The job has a time like a tick, but no work key, so it never counts as that tick.
@@ -214,7 +223,7 @@ impl Rule for v1::ScheduleRunRequest {
 }
 
 impl Commit<'_> {
-    fn schedule(&self, name: &str) -> Result<(ObjectKey, Schedule), RuleError> {
+    pub(super) fn schedule(&self, name: &str) -> Result<(ObjectKey, Schedule), RuleError> {
         let key = self.object_key::<Schedule>(name.as_bytes());
         let found = self.object::<Schedule>(&key).cloned();
         Ok((key, found.ok_or_else(|| RuleError::not_found("schedule", name))?))
@@ -226,7 +235,8 @@ impl Commit<'_> {
         if schedule.paused == paused {
             return Ok(schedule.changed.0);
         }
-        self.put_object(&key, Schedule { paused, changed: self.at, next: None, ..schedule });
+        let schedule = self.stop_calendar(schedule);
+        self.put_object(&key, Schedule { paused, changed: self.at, ..schedule });
         Ok(self.at.0)
     }
 
@@ -249,6 +259,11 @@ impl Commit<'_> {
         }
 
         let mut advanced = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
+        advanced.forget_missed_after(tick.at);
+        if let Some(ticks) = tick.missed {
+            advanced.add_missed(ticks);
+        }
+
         if tick.run {
             let job = job_of(&schedule.plan, &tick.name, tick.at);
             let work_key = WorkKey::of_tick(&tick.name, tick.at);
@@ -258,7 +273,12 @@ impl Commit<'_> {
                     advanced.skipped += 1;
                     advanced.was_missed = false;
                 }
-                Ok(job) => advanced = advanced.with_job(&job, self.m.wall),
+                Ok(job) => {
+                    advanced = advanced.with_job(&job, self.m.wall);
+                    if tick.recovers {
+                        advanced.dismiss_missed();
+                    }
+                }
                 Err(error) => return self.refuse_tick(&key, schedule, tick.at, error),
             }
             advanced.tick_failure = None;
@@ -344,7 +364,7 @@ fn plan_from_request(it: &v1::SchedulePutRequest) -> v1::Schedule {
 }
 
 /// Builds the job to enqueue for a scheduled tick or a manual run.
-fn job_of(plan: &v1::Schedule, name: &str, unix_ms: u64) -> v1::NewJob {
+pub(super) fn job_of(plan: &v1::Schedule, name: &str, unix_ms: u64) -> v1::NewJob {
     let mut job = plan.job.clone().unwrap_or_default();
     if plan.no_overlap {
         job.merge_key = format!("schedule:{name}");
@@ -439,6 +459,10 @@ impl Schedule {
             last_run_unix_ms: self.last_run.0,
             last_run_state: self.last_run_state(last_job).unwrap_or_default().to_owned(),
             failed_job_id: self.failed_job().map(|id| id.to_string()).unwrap_or_default(),
+
+            missed: self.missed.iter().map(MissedRange::to_message).collect(),
+            missed_unlisted: self.missed_unlisted,
+            missed_total: self.missed_total,
             ..(*self.plan).clone()
         }
     }
@@ -453,7 +477,7 @@ impl Schedule {
             "late"
         } else if self.failed_job().is_some() {
             "failing"
-        } else if self.skipped > 0 && self.was_missed {
+        } else if self.has_missed() {
             "missed"
         } else if self.has_backlog(view, last_job) {
             "waiting"
@@ -504,7 +528,7 @@ impl Schedule {
     }
 
     /// The schedule after it has enqueued this job.
-    fn with_job(self, job: &v1::EnqueuedJob, last_run: WallTime) -> Self {
+    pub(super) fn with_job(self, job: &v1::EnqueuedJob, last_run: WallTime) -> Self {
         Self {
             enqueued: self.enqueued + 1,
             job_id: JobId::parse(&job.id),

@@ -17,7 +17,6 @@ use crate::rules::access::checks::NameSet;
 use crate::rules::archive::{FinishedRecord, RecordRef};
 use crate::rules::queues::reads::job_message;
 use crate::rules::reads::{QueryContext, Read};
-use crate::rules::reservations::RETURNED;
 use crate::rules::store::not_looked_up;
 use crate::rules::store::reads::StoreQuery;
 use crate::rules::work_keys::{effect_key_of_work, is_work_key};
@@ -29,6 +28,7 @@ use crate::tables::record_index::{
 use crate::tables::schema::{
     HoldState, Kind, Object, ObjectKey, RecordState, Stored as _, job_state_name,
 };
+use crate::types::Revision;
 
 /// How many candidates one page examines. Each may need a read from disk.
 const CANDIDATES_MAX: usize = 50;
@@ -214,12 +214,15 @@ impl QueryContext<'_> {
         // Its scope is a marker byte, `p` for a pool or `q` for a queue, and that one's name.
         match scope {
             [_, b'p', pool @ ..] if self.caller().sees(Kind::Pools, pool) => {
-                let Some(reservation) = self.reservation_of(object) else { return };
-                reply.reservations.push(v1::KeyedReservation {
-                    pool: text(pool),
-                    key: text(bare),
-                    effect_key,
-                    ..reservation
+                // A confirmed hold is left to its record.
+                reply.reservations.extend(match object {
+                    Object::Hold(hold) if hold.state != HoldState::Confirmed => {
+                        Some(self.hold_message(name.name(), hold))
+                    }
+                    Object::IdempotencyRecord(record) => {
+                        self.sale_message(name.name(), record, Revision(0))
+                    }
+                    _ => None,
                 });
             }
             [_, b'q', queue @ ..] => {
@@ -279,33 +282,6 @@ impl QueryContext<'_> {
             since_ms: self.now().0.saturating_sub(done.at.0),
             remaining_ms: record.remaining_ms(self.now()),
             details_expired: true,
-            ..Default::default()
-        })
-    }
-
-    /// A reservation without its names. A confirmed hold is left to its record.
-    fn reservation_of(&self, object: &Object) -> Option<v1::KeyedReservation> {
-        let (state, token, quantity, since) = match object {
-            Object::Hold(hold) if hold.state != HoldState::Confirmed => {
-                (hold.state.as_str_name().to_lowercase(), hold.token, hold.quantity, hold.since)
-            }
-            // `end_work` stores the state as the record's number, and the quantity as its status.
-            Object::IdempotencyRecord(record) => {
-                let RecordState::Done(done) = &record.state else { return None };
-                let state = if record.number == RETURNED { "returned" } else { "confirmed" };
-                (state.to_owned(), record.attempt, done.stored_result().status.into(), done.at)
-            }
-            _ => return None,
-        };
-
-        let now = self.now().0;
-        let until = object.tracked().deadline()?.0;
-        Some(v1::KeyedReservation {
-            state,
-            token: token.0,
-            quantity,
-            since_ms: now.saturating_sub(since.0),
-            remaining_ms: until.saturating_sub(now),
             ..Default::default()
         })
     }

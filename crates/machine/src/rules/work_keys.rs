@@ -42,6 +42,15 @@ pub(super) fn is_work_key(name: &[u8]) -> bool {
     name.first() == Some(&(MARK as u8))
 }
 
+/// The scope of the records that the sales of a pool leave.
+pub(super) fn scope_of_pool(pool: &str) -> String {
+    format!("{MARK}p{pool}")
+}
+
+pub(super) fn pool_of_scope(scope: &[u8]) -> Option<&[u8]> {
+    scope.strip_prefix(&[MARK as u8, b'p'])
+}
+
 /// It follows from names alone, so work that a restore has lost gets the same one again.
 pub(super) fn effect_key_of_work(
     machine: &Machine,
@@ -59,13 +68,17 @@ pub(super) fn check_key(key: &str, retention_ms: Option<u64>) -> Result<(), Rule
         "key",
         "a key can have at most 512 bytes, and no zero byte",
     )?;
-    let Some(ms) = retention_ms else { return Ok(()) };
+    check_key_retention(retention_ms)?;
+    let has_key = retention_ms.is_none() || !key.is_empty();
+    ensure(has_key, "key_retention_ms", "a retention needs a `key`")
+}
+
+pub(super) fn check_key_retention(retention_ms: Option<u64>) -> Result<(), RuleError> {
     ensure(
-        RETENTION_MS.contains(&ms),
+        retention_ms.is_none_or(|ms| RETENTION_MS.contains(&ms)),
         "key_retention_ms",
         "a key can be remembered for a minute to 100 years",
-    )?;
-    ensure(!key.is_empty(), "key_retention_ms", "a retention needs a `key`")
+    )
 }
 
 impl WorkKey {
@@ -79,8 +92,15 @@ impl WorkKey {
         Self::new('s', schedule, &unix_ms.to_string(), b"", Some(0))
     }
 
-    pub(super) fn of_reservation(it: &v1::ReserveRequest) -> Option<Self> {
-        Self::new('p', &it.pool, &it.key, &it.quantity.to_be_bytes(), it.key_retention_ms)
+    pub(super) fn of_sale(pool: &str, key: &str, quantity: u64, retention_ms: u64) -> Option<Self> {
+        Self::new('p', pool, key, &quantity.to_be_bytes(), Some(retention_ms))
+    }
+
+    /// The key of one refund of a sale. Each sale has its own refund ids.
+    pub(super) fn of_refund(it: &v1::PoolReturnRequest) -> Option<Self> {
+        let key =
+            Some(&it.refund).filter(|id| !id.is_empty()).map(|id| format!("{}\0{id}", it.key))?;
+        Self::new('r', &it.name, &key, &it.quantity.to_be_bytes(), None)
     }
 
     /// The key of a job, for its name only.
@@ -109,7 +129,7 @@ impl WorkKey {
 
     /// The key as the caller has written it.
     pub(super) fn text(&self) -> &str {
-        self.name.split_once('\0').map_or("", |(_, key)| key)
+        self.name.rsplit_once('\0').map_or("", |(_, key)| key)
     }
 
     pub(super) fn effect_key(&self, machine: &Machine, namespace: NamespaceId) -> String {
@@ -120,7 +140,7 @@ impl WorkKey {
         if is_same {
             return Ok(());
         }
-        let content = if self.name[1..].starts_with('p') { "quantity" } else { "payload" };
+        let content = if self.name[1..].starts_with(['p', 'r']) { "quantity" } else { "payload" };
         let reason = format!(
             "the key `{}` was first used with another {content}: new work needs a new key",
             self.text()

@@ -387,6 +387,7 @@ impl Member {
             at: 7,
             run: true,
             next: 8,
+            ..Default::default()
         };
         self.run(Op::Tick(Box::new(tick)));
         self.call(v1::ScheduleRunRequest { name: name(), ..Default::default() });
@@ -626,4 +627,42 @@ fn marks_that_have_forgotten_a_state_do_not_vouch_for_it() {
         Some(StoreProblem::Unverifiable)
     );
     assert!(image.machine.plan_claim(&marks, 100, true).is_ok());
+}
+
+#[test]
+fn sales_are_listed_and_refunded_wherever_their_records_are() {
+    let mut member = Member::new(4);
+    member.run(m!(PoolCreateRequest, name: "p", capacity: 100u64));
+    member.run(m!(PoolCreateRequest, name: "p2", capacity: 100u64));
+    for (pool, key) in (0..10).flat_map(|n| [("p", format!("k{n}")), ("p2", "x".repeat(n + 1))]) {
+        member.run(m!(ReserveRequest, pool: pool, key: key, quantity: 3u64, confirm: true));
+    }
+    member.run(m!(ReserveRequest, pool: "p", quantity: 7u64, confirm: true));
+    for key in ["k0", "k1", "k2", "k0"] {
+        member.run(m!(PoolReturnRequest, name: "p", key: key, quantity: 1u64, refund: "r"));
+    }
+    assert!(member.files.len() > 4);
+
+    let view = QueryContext::new(&member.machine, NS);
+    let mut request = m!(PoolSalesRequest, name: "p", limit: 3u32);
+    let mut sales = Vec::new();
+    let unlisted = loop {
+        let Ok(QueryReply::PoolSales(mut page)) = Query::PoolSales(request.clone()).run(&view)
+        else {
+            panic!("{request:?} fails")
+        };
+        while let Some(file) = file_of_page(&request, &page) {
+            page = view.list_archived(&request, page, &member.files[&file]);
+        }
+        finish_sales_page(&mut page);
+        sales.extend(page.sales.into_iter().map(|sale| (sale.key, sale.quantity, sale.returned)));
+        if page.next.is_empty() {
+            break page.unlisted;
+        }
+        request.after = page.next;
+    };
+
+    sales.sort();
+    let expected: Vec<_> = (0..10).map(|n| (format!("k{n}"), 3, u64::from(n < 3))).collect();
+    assert_eq!((sales, unlisted), (expected, 7));
 }

@@ -24,6 +24,7 @@ const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutH
 
 /// The commands that end, delete or renew something. Alone, they may exceed the work budget.
 const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete CounterDelete \
+    PoolConfigure ScheduleDismiss \
     PoolDelete PoolResize PoolRestock PoolReturn ReservationConfirm ReservationCancel \
     ReservationExtend ReservationCancelWait IdempotencyHeartbeat IdempotencyComplete \
     IdempotencyFail IdempotencyReconcile IdempotencyDelete IdempotencyCancelWait JobAck JobNack \
@@ -137,7 +138,8 @@ fn the_accounted_size_of_a_command_never_changes() {
     // A later version has a line only where it counts differently.
     let first = sizes_at(1);
     let later = (2..=CLUSTER_VERSION).flat_map(|version| {
-        let differing = sizes_at(version).into_iter().filter(|(name, size)| first[name] != *size);
+        let differing =
+            sizes_at(version).into_iter().filter(|(name, size)| first.get(name) != Some(size));
         differing.map(move |(name, size)| (format!("{name}/version-{version}"), size))
     });
     let lines = Vec::from_iter(first.clone().into_iter().chain(later));
@@ -286,6 +288,7 @@ fn check_each_command_at(version: u16, check: Check) -> Vec<Step> {
         consul_catalog,
         consul_agent,
         consul_keys,
+        since_version_2,
         access,
     ];
     for part in parts {
@@ -434,6 +437,21 @@ fn keys(walk: &mut Walk) {
     walk.run(Op::SessionEnd { session: id, token: None });
 }
 
+fn since_version_2(walk: &mut Walk) {
+    if walk.version < 2 {
+        walk.missing.retain(|name| !["PoolConfigure", "ScheduleDismiss"].contains(&&**name));
+        return;
+    }
+    walk.run(m!(PoolConfigureRequest, name: "p", key_retention_ms: HOUR_MS));
+    walk.log
+        .submit(Txn {
+            principal: ROOT.into(),
+            ..Txn::of(m!(SchedulePutRequest, name: "t", calendar: "@daily", queue: "t").into())
+        })
+        .unwrap();
+    walk.run(m!(ScheduleDismissRequest, name: "t"));
+}
+
 fn counters_and_pools(walk: &mut Walk) {
     walk.run(m!(CounterAddRequest, name: "c", delta: 1i64));
     walk.run(m!(CounterSetRequest, name: "d", value: 5i64));
@@ -535,6 +553,7 @@ fn queues(walk: &mut Walk) {
         at: 1,
         run: true,
         next: 2,
+        ..Default::default()
     })));
     walk.run(m!(PurgeRequest, queue: "q", confirm: "q"));
     walk.run(m!(ScheduleRunRequest, name: "s"));

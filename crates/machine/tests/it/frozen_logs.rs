@@ -88,8 +88,15 @@ fn effect_keys() -> Log {
             m!(SchedulePutRequest, name: "daily", queue: "orders", calendar: "@daily").into(),
         );
         let (name, changed) = ("daily".into(), log.machine.revision());
-        let tick =
-            Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 7, run: true, next: 8 }));
+        let tick = Op::Tick(Box::new(ScheduleTick {
+            name,
+            changed,
+            seen: 0,
+            at: 7,
+            run: true,
+            next: 8,
+            ..Default::default()
+        }));
         log.submit(Txn { namespace, ..Txn::of(tick) }).unwrap();
         call(log, m!(ScheduleRunRequest, name: "daily").into());
         let receive = m!(ReceiveRequest, queues: ["orders".to_owned()], max: 4);

@@ -67,8 +67,15 @@ fn ops() -> Vec<(&'static str, Op)> {
         health: Health::Critical,
         reason: "x".into(),
     };
-    let tick =
-        ScheduleTick { name: "s".into(), changed: Revision(7), seen: 1, at: 2, run: true, next: 3 };
+    let tick = ScheduleTick {
+        name: "s".into(),
+        changed: Revision(7),
+        seen: 1,
+        at: 2,
+        run: true,
+        next: 3,
+        ..Default::default()
+    };
     let acquire = v1::LockAcquireRequest {
         name: "l".into(),
         session: 7,

@@ -284,7 +284,15 @@ fn a_tick_stays_due_during_a_hold() {
     let mut log = with_backups(&["b"]);
     log.run(m!(SchedulePutRequest, name: "s", calendar: "@every 1h", queue: "q"));
     let changed = log.machine.revision();
-    let tick = ScheduleTick { name: "s".into(), changed, seen: 0, at: 1, run: true, next: 2 };
+    let tick = ScheduleTick {
+        name: "s".into(),
+        changed,
+        seen: 0,
+        at: 1,
+        run: true,
+        next: 2,
+        ..Default::default()
+    };
 
     restart(&mut log, RESTART);
     log.run(Op::Tick(Box::new(tick.clone())));

@@ -430,8 +430,15 @@ fn the_death_of_a_scheduled_job_shows_although_later_jobs_wait() {
     let changed = log.machine.revision();
 
     let tick_and_wait = |log: &mut Log, at: u64| {
-        let tick =
-            ScheduleTick { name: "s".into(), changed, seen: at - 1, at, run: true, next: at + 1 };
+        let tick = ScheduleTick {
+            name: "s".into(),
+            changed,
+            seen: at - 1,
+            at,
+            run: true,
+            next: at + 1,
+            ..Default::default()
+        };
         log.submit(Txn::of(Op::Tick(Box::new(tick)))).unwrap();
         let job = next(log);
         wait(log, &job, "paid");

@@ -689,7 +689,15 @@ fn services_and_schedules(world: &mut World) {
     world.change(
         FEW,
         "tick",
-        Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })),
+        Op::Tick(Box::new(ScheduleTick {
+            name,
+            changed,
+            seen: 0,
+            at: 1,
+            run: true,
+            next: 2,
+            ..Default::default()
+        })),
     );
     world.user = WORKER;
 

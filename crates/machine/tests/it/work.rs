@@ -31,6 +31,8 @@ pub(crate) struct Log {
     pub(crate) out: ApplyOutput,
     /// The applied entries, if they are recorded.
     pub(crate) steps: Option<Vec<Step>>,
+    /// The time of day of the next entries.
+    pub(crate) wall: WallTime,
 }
 
 impl Log {
@@ -51,8 +53,14 @@ impl Log {
         let (index, stamp) =
             (self.machine.position().index.0 + 1, self.machine.stamp().plus(after_ms));
         let origin = Origin { member: MemberId(1), boot: 1, first: index << 16 };
-        let batch =
-            Batch { cluster_version: CLUSTER_VERSION, stamp, origin, txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            stamp,
+            wall: self.wall,
+            origin,
+            txns,
+            ..Batch::default()
+        };
         let at = Position { index: Index(index), term: Term(1) };
         self.steps.iter_mut().for_each(|steps| steps.push(Step::Entry(at, batch.encode())));
         self.machine.apply(at, batch, &mut self.out).unwrap();
@@ -84,7 +92,11 @@ impl Log {
 
     /// A copy of the state, through a snapshot.
     pub(crate) fn fork(&mut self) -> Self {
-        Self { machine: load(&snapshot(&mut self.machine, 1 << 20)), ..Self::default() }
+        Self {
+            machine: load(&snapshot(&mut self.machine, 1 << 20)),
+            wall: self.wall,
+            ..Self::default()
+        }
     }
 
     fn with_session() -> Self {

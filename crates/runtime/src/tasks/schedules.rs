@@ -3,7 +3,8 @@
 //! - The leader proposes, and the state decides whether a tick is new. So a member that has lost
 //!   the leadership does no harm. Its successor continues from the state, within `CHECK_EVERY`.
 //! - If several ticks are due at once, only the last one is proposed. It is skipped if the
-//!   schedule has a grace period, and that is over.
+//!   schedule has a grace period, and that is over. The ticks that do not run are counted and logged
+//!   as missed.
 //! - A refused tick is tried again at growing intervals, and is logged and counted.
 //! - If a wrong clock has moved a schedule into the future, it continues by the right clock within
 //!   `CHECK_AHEAD_EVERY`: see [`Calendar::max_clock_skew_ms`].
@@ -17,12 +18,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure_cron::Calendar;
 use tenure_machine::{
-    DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome, Txn,
+    DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome,
+    TickRange, Txn,
 };
 use tokio::time::Instant;
 
 use crate::Context;
 use crate::driver::handle::{Consistency, RequestError, View};
+use crate::limits::offload::run_blocking;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// How often to check for schedules whose last tick is ahead of the clock.
@@ -45,8 +48,12 @@ struct TickBackoff {
 
 /// Proposes ticks while this member is the leader, until the server stops.
 pub async fn run(context: Context) {
-    let mut runner =
-        ScheduleRunner { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
+    let mut runner = ScheduleRunner {
+        context,
+        backoff: HashMap::new(),
+        check_ahead_at: Instant::now(),
+        cluster_version: 0,
+    };
     while !runner.context.is_stopping() {
         let next = runner.propose_due().await;
         tokio::time::sleep(next.clamp(CHECK_PAUSE, CHECK_EVERY)).await;
@@ -57,6 +64,7 @@ struct ScheduleRunner {
     context: Context,
     backoff: HashMap<ScheduleKey, TickBackoff>,
     check_ahead_at: Instant,
+    cluster_version: u16,
 }
 
 impl ScheduleRunner {
@@ -79,14 +87,15 @@ impl ScheduleRunner {
                     return None;
                 }
                 let page = machine.due_schedules(now, after.as_ref(), PAGE);
-                Some((page, machine.next_schedule(now), ahead, now))
+                Some((page, machine.next_schedule(now), ahead, now, machine.cluster_version()))
             };
-            let Ok(Some((page, next_tick, ahead, now))) =
+            let Ok(Some((page, next_tick, ahead, now, cluster_version))) =
                 self.context.query(Consistency::Stale, query).await
             else {
                 self.backoff.clear();
                 return CHECK_EVERY;
             };
+            self.cluster_version = cluster_version;
 
             // Bring back the schedules that are further ahead than clock skew can explain.
             if checks_ahead {
@@ -136,7 +145,11 @@ impl ScheduleRunner {
     /// refused.
     async fn tick(&self, due: &DueSchedule, now: u64) -> Result<Option<ScheduleTick>, String> {
         let tick = tick_of(due, now)?;
-        let txn = Txn { namespace: due.namespace, ..Txn::of(Op::Tick(Box::new(tick.clone()))) };
+        let proposed = match self.cluster_version {
+            ..2 => ScheduleTick { missed: None, recovers: false, ..tick.clone() },
+            _ => tick.clone(),
+        };
+        let txn = Txn { namespace: due.namespace, ..Txn::of(Op::Tick(Box::new(proposed))) };
         let written = self.context.write(txn).await;
         let reply = written.map_err(|failure| match failure {
             RequestError::Refused(refusal) => refusal.to_string(),
@@ -173,7 +186,17 @@ impl ScheduleRunner {
                 } else if schedule.next.is_some() {
                     // Without a `next`, the tick has only started the schedule, and missed nothing.
                     metrics.skipped.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(schedule = %name, tick_ms = tick.at, "missed ticks are skipped");
+                }
+
+                if let Some(TickRange { first, last, count }) = tick.missed {
+                    metrics.missed.fetch_add(count, Ordering::Relaxed);
+                    tracing::warn!(
+                        schedule = %name,
+                        count,
+                        first_ms = first,
+                        last_ms = last,
+                        "a schedule has missed ticks: see `tenure schedule get`"
+                    );
                 }
             }
             Err(reason) => {
@@ -218,8 +241,21 @@ fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
             (at, plan.grace_ms == 0 || now.saturating_sub(at) <= plan.grace_ms)
         }
     };
+
+    // The due ticks before the one that runs are missed, or all of them if none runs.
+    let first_due = next.filter(|_| !is_ahead(&calendar, *last, now));
+    let missed = first_due.filter(|first| !run || *first < at).map(|first| {
+        let last = if run { calendar.last_until(first, at - 1) } else { at };
+        TickRange { first, last, count: run_blocking(|| calendar.count_until(first, last)) }
+    });
+
+    // With an interval or a grace period, no single tick matters to the owner of the schedule.
+    let has_missed = missed.is_some() || due.schedule.has_missed();
+    let recovers = has_missed && (calendar.is_interval() || plan.grace_ms > 0);
+
     let next = calendar.next_after(at).ok_or("the calendar has no more ticks")?;
-    Ok(ScheduleTick { name: due.name.clone(), changed: *changed, seen: *last, at, run, next })
+    let name = due.name.clone();
+    Ok(ScheduleTick { name, changed: *changed, seen: *last, at, run, next, missed, recovers })
 }
 
 /// True if the last tick is so far ahead of the clock that it must come from a wrong clock.
@@ -274,5 +310,18 @@ mod tests {
         let once = due("@daily", 0, 0, Some(86_400_000));
         check(&once, 300_000_000, (259_200_000, true, 345_600_000));
         assert!(tick_of(&due("nonsense", 60_000, 0, None), 0).is_err());
+    }
+
+    #[test]
+    fn due_ticks_that_do_not_run_are_missed() {
+        let missed = |calendar, grace_ms, now| {
+            let tick = tick_of(&due(calendar, grace_ms, 0, Some(60_000)), now).unwrap();
+            tick.missed.map(|ticks| (ticks.first, ticks.last, ticks.count, tick.recovers))
+        };
+
+        assert_eq!(missed("* * * * *", 0, 119_999), None);
+        assert_eq!(missed("* * * * *", 0, 250_000), Some((60_000, 180_000, 3, false)));
+        assert_eq!(missed("* * * * *", 1_000, 250_000), Some((60_000, 240_000, 4, true)));
+        assert_eq!(missed("@every 1m", 0, 120_000), Some((60_000, 60_000, 1, true)));
     }
 }

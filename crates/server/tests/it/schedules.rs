@@ -96,8 +96,7 @@ async fn ticks_come_once_and_not_during_a_pause() {
     let paused = get(&mut schedules, "s").await;
     assert!(paused.paused && paused.next_unix_ms.is_empty() && paused.late_ms == 0, "{paused:?}");
     // A manual run has a time, but is not a tick.
-    let run =
-        v1::ScheduleRunRequest { name: name.clone(), namespace: namespace.clone(), request: None };
+    let run = v1::ScheduleRunRequest { name: name.clone(), ..Default::default() };
     let job = schedules.call(run).await.unwrap().into_inner().job.unwrap();
     let after_run = get(&mut schedules, "s").await;
     assert_eq!((after_run.job_id, after_run.last_unix_ms), (job.id, paused.last_unix_ms));
@@ -152,6 +151,70 @@ async fn missed_ticks_run_once_late_or_are_skipped() {
             expected.into_iter().map(|late| before.last_unix_ms + late).collect();
         assert_eq!(ticks(&mut queues, &before.name).await, expected, "{now:?}");
     }
+}
+
+async fn run_at(caller: &mut Caller, at: u64, force: bool) -> Result<String, Code> {
+    let at_unix_ms = Some(at);
+    let run = v1::ScheduleRunRequest { name: "s".into(), at_unix_ms, force, ..Default::default() };
+    let reply = caller.call(run).await.map_err(|status| status.code())?;
+    Ok(reply.into_inner().job.unwrap().id)
+}
+
+#[tokio::test]
+async fn the_missed_ticks_of_a_calendar_stay_until_each_has_run_once_or_is_dismissed() {
+    const DAY_MS: u64 = 24 * HOUR_MS;
+    let fixture = Fixture::start().await;
+    let mut caller = Caller::new(fixture.channel().await);
+    // Twelve hours from now, so that no tick comes during the test.
+    let calendar = format!("0 {} * * *", (unix_ms() / HOUR_MS + 12) % 24);
+    let first = caller.call(put("s", &calendar)).await.unwrap().into_inner().next_unix_ms[0];
+    until("the start of the schedule", async || get(&mut caller, "s").await.last_unix_ms > 0).await;
+    let night = |number: u64| first + number * DAY_MS;
+    let ranges = |schedule: &v1::Schedule| -> Vec<_> {
+        schedule.missed.iter().map(|it| (it.first_unix_ms, it.last_unix_ms, it.count)).collect()
+    };
+
+    let fixture = fixture.restart_with(|config| config.clock = || unix_ms() + 6 * DAY_MS).await;
+    fixture.ready().await;
+    let mut caller = Caller::new(fixture.channel().await);
+    until("the last tick", async || get(&mut caller, "s").await.enqueued == 1).await;
+    let after_outage = get(&mut caller, "s").await;
+    assert_eq!(ticks(&mut caller, "s").await, [night(5)]);
+    assert_eq!((&*after_outage.state, after_outage.missed_total), ("missed", 5));
+    assert_eq!(ranges(&after_outage), [(night(0), night(4), 5)]);
+
+    run_at(&mut caller, night(2), false).await.unwrap();
+    run_at(&mut caller, night(3), false).await.unwrap();
+    assert_eq!(ticks(&mut caller, "s").await, [night(2), night(3)]);
+    for (at, force) in
+        [(night(2), false), (night(5), false), (night(1) + 1, true), (night(7), true)]
+    {
+        assert!(run_at(&mut caller, at, force).await.is_err(), "{at}");
+    }
+    run_at(&mut caller, night(2), true).await.unwrap();
+    let after_runs = get(&mut caller, "s").await;
+    assert_eq!(ranges(&after_runs), [(night(0), night(1), 2), (night(4), night(4), 1)]);
+    assert_eq!((after_runs.last_unix_ms, after_runs.next_unix_ms[0]), (night(5), night(6)));
+
+    caller
+        .call(v1::ScheduleDismissRequest { name: "s".into(), ..Default::default() })
+        .await
+        .unwrap();
+    let dismissed = get(&mut caller, "s").await;
+    assert_eq!((&*dismissed.state, dismissed.missed.len()), ("ok", 0));
+    assert!(run_at(&mut caller, night(0), false).await.is_err());
+}
+
+#[tokio::test]
+async fn only_the_test_server_runs_a_future_time() {
+    let fixture = Fixture::start_with(|config| config.is_test_server = true).await;
+    let mut caller = Caller::new(fixture.channel().await);
+    let next = caller.call(put("s", "@yearly")).await.unwrap().into_inner().next_unix_ms[0];
+
+    run_at(&mut caller, next + 7, false).await.unwrap();
+
+    assert_eq!(ticks(&mut caller, "s").await, [next + 7]);
+    assert_eq!(get(&mut caller, "s").await.next_unix_ms[0], next);
 }
 
 #[tokio::test]

@@ -265,7 +265,15 @@ mod tests {
         let tick = |at| {
             let name = "cron1".into();
             let changed = Revision(2);
-            ScheduleTick { name, changed, seen: 0, at, run: true, next: at + 1 }
+            ScheduleTick {
+                name,
+                changed,
+                seen: 0,
+                at,
+                run: true,
+                next: at + 1,
+                ..Default::default()
+            }
         };
         let mut all = LeaderTaskOracle::default();
         all.ticked(&tick(1_000), 5).unwrap();

@@ -114,5 +114,6 @@ fn tick_of(due: &DueSchedule, now: u64) -> Option<ScheduleTick> {
         at,
         run,
         next: at + every_ms,
+        ..Default::default()
     })
 }

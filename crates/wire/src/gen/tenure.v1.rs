@@ -2920,6 +2920,626 @@ method!(JobGetRequest, "/tenure.v1.Queues/GetJob", JobGetReply, namespace);
 reply!(JobGetReply, "tenure.v1", "JobGetReply", header);
 method!(JobListRequest, "/tenure.v1.Queues/ListJobs", JobListReply, namespace);
 reply!(JobListReply, "tenure.v1", "JobListReply", header);
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pool {
+    /// Identifies the pool within its namespace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The total number of units: held, confirmed and available.
+    #[prost(uint64, tag = "2")]
+    pub capacity: u64,
+    /// Units in holds that are not confirmed.
+    #[prost(uint64, tag = "3")]
+    pub held: u64,
+    /// Confirmed units, which are unavailable until they are returned.
+    #[prost(uint64, tag = "4")]
+    pub confirmed: u64,
+    /// The remaining units. While there are waiters, they are reserved for them.
+    #[prost(uint64, tag = "5")]
+    pub available: u64,
+    /// The number of Reserve calls that are waiting for units.
+    #[prost(uint64, tag = "6")]
+    pub waiter_count: u64,
+    /// The revision at which the pool was created.
+    #[prost(uint64, tag = "7")]
+    pub create_revision: u64,
+    /// How long the longest waiter has been waiting, in milliseconds. 0 without waiters.
+    #[prost(uint64, tag = "8")]
+    pub waited_ms: u64,
+    /// How long the key of a sale is kept, in milliseconds. 0 stands for the default, 7 days.
+    #[prost(uint64, tag = "9")]
+    pub key_retention_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolCreateRequest {
+    /// Required. A name for the new pool: 1 to 1,024 bytes, without NUL.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The total number of units: at most 10^15. Default: 0, so that you can add units later.
+    #[prost(uint64, tag = "2")]
+    pub capacity: u64,
+    /// How long the key of a sale is kept: a minute to 100 years, in milliseconds. Only that long is a
+    /// repeat recognised, and can a refund name the key. Default: 604,800,000 (7 days).
+    #[prost(uint64, optional, tag = "3")]
+    pub key_retention_ms: ::core::option::Option<u64>,
+    /// Succeed if the pool exists. It keeps its capacity, and takes `key_retention_ms` if that is set.
+    #[prost(bool, tag = "4")]
+    pub if_absent: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolConfigureRequest {
+    /// Required. The pool to change.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Required. How long the key of a sale is kept: a minute to 100 years, in milliseconds. Existing
+    /// sales and holds keep their retention.
+    #[prost(uint64, optional, tag = "2")]
+    pub key_retention_ms: ::core::option::Option<u64>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolResizeRequest {
+    /// Required. The pool to resize.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Required. The new total number of units: at most 10^15, and no fewer than are held or
+    /// confirmed.
+    #[prost(uint64, optional, tag = "2")]
+    pub capacity: ::core::option::Option<u64>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolRestockRequest {
+    /// Required. The pool to add units to.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Required. How many units to add: at least 1. The capacity cannot exceed 10^15.
+    #[prost(uint64, tag = "2")]
+    pub quantity: u64,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolReturnRequest {
+    /// Required. The pool that the units came from.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Required. How many confirmed units to make available again: at least 1.
+    #[prost(uint64, tag = "2")]
+    pub quantity: u64,
+    /// The `key` of the sale. NOT_FOUND if it was never confirmed, or is no longer kept. Without
+    /// `refund`, `quantity` must be that of the whole sale, and whatever is left of it returns. A
+    /// repeat succeeds, and changes nothing.
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
+    /// Return only `quantity` units of the sale, once for this id, such as that of a credit note: at
+    /// most 512 bytes. A repeat with another quantity is a MISMATCH. It needs `key`, and a sale of
+    /// fewer than 4,294,967,295 units.
+    #[prost(string, tag = "4")]
+    pub refund: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolDeleteRequest {
+    /// Required. The pool to delete.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The pool after the change, or before it was deleted. `waiter_count` is not set.
+    #[prost(message, optional, tag = "2")]
+    pub pool: ::core::option::Option<Pool>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolGetRequest {
+    /// Required. The pool to read.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The largest number of holds, and of waiters, to return: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the holds after this number.
+    #[prost(uint64, tag = "3")]
+    pub after: u64,
+    #[prost(bool, tag = "4")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PoolGetReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The pool's capacity, and how much of it is in use.
+    #[prost(message, optional, tag = "2")]
+    pub pool: ::core::option::Option<Pool>,
+    /// By ascending number: current holds, and holds that ended within the last minute.
+    #[prost(message, repeated, tag = "3")]
+    pub holds: ::prost::alloc::vec::Vec<Hold>,
+    /// The waiters, in the order in which they will be served.
+    #[prost(message, repeated, tag = "4")]
+    pub waiters: ::prost::alloc::vec::Vec<PoolWaiter>,
+    /// Pass this as `after` to get the next page of holds. 0 on the last page.
+    #[prost(uint64, tag = "5")]
+    pub next: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolListRequest {
+    /// Only names with this prefix.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// The largest number of items in a page: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the names after this one.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub stale: bool,
+    /// Only pools with waiters.
+    #[prost(bool, tag = "5")]
+    pub waited: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PoolListReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One page of pools, sorted by name.
+    #[prost(message, repeated, tag = "2")]
+    pub pools: ::prost::alloc::vec::Vec<Pool>,
+    /// Pass this as `after` to get the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolSalesRequest {
+    /// Required. The pool whose sales to list.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The largest number of items in a page: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PoolSalesReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One page of sales, including those that were returned.
+    #[prost(message, repeated, tag = "2")]
+    pub sales: ::prost::alloc::vec::Vec<KeyedReservation>,
+    /// Pass this as `after` to get the next page, even if this one is empty. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+    /// The confirmed units that no page so far has listed. On the last page, these are the units
+    /// without a kept key, and those of any sale that was refunded before the list reached it.
+    #[prost(uint64, tag = "4")]
+    pub unlisted: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyedReservation {
+    /// The pool that the units came from.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// The idempotency key that was passed to Reserve.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// `held`, `confirmed` or `returned`. For a minute, Search also finds a hold that is
+    /// `cancelled` or `expired`.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// The revision of the commit that granted the hold.
+    #[prost(uint64, tag = "4")]
+    pub token: u64,
+    /// The number of units. 0 if more than 4,294,967,295 were confirmed.
+    #[prost(uint64, tag = "5")]
+    pub quantity: u64,
+    /// Milliseconds since the units were confirmed or returned, or else since the grant.
+    #[prost(uint64, tag = "6")]
+    pub since_ms: u64,
+    /// Milliseconds until the hold expires or, if it has ended, until it is forgotten.
+    #[prost(uint64, tag = "7")]
+    pub remaining_ms: u64,
+    /// The key that was returned for other systems, as in ReserveReply.
+    #[prost(string, tag = "8")]
+    pub effect_key: ::prost::alloc::string::String,
+    /// How many of the units were returned. The state is `returned` once all of them were.
+    #[prost(uint64, tag = "9")]
+    pub returned: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hold {
+    /// Numbered from 1 within the pool, in the order of the grants.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The revision of the commit that granted the hold. Several holds can have the same one.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// The number of units in the hold.
+    #[prost(uint64, tag = "3")]
+    pub quantity: u64,
+    /// Whether the hold is still open, or how it ended.
+    #[prost(enumeration = "hold::State", tag = "4")]
+    pub state: i32,
+    /// The session whose end cancels the hold, or 0.
+    #[prost(uint64, tag = "5")]
+    pub session: u64,
+    /// The caller's name, as passed to Reserve.
+    #[prost(string, tag = "6")]
+    pub owner_id: ::prost::alloc::string::String,
+    /// Milliseconds since the grant.
+    #[prost(uint64, tag = "7")]
+    pub age_ms: u64,
+    /// Milliseconds until the hold expires or, if it has ended, until it is forgotten.
+    #[prost(uint64, tag = "8")]
+    pub remaining_ms: u64,
+    /// The key that was passed to Reserve, if any.
+    #[prost(string, tag = "9")]
+    pub key: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `Hold`.
+pub mod hold {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The units are set aside until the hold is confirmed, is cancelled or expires.
+        Held = 0,
+        /// The units are taken until Return is called.
+        Confirmed = 1,
+        /// The hold was cancelled, and its units went back to the pool.
+        Cancelled = 2,
+        /// The hold was not confirmed in time, and its units went back to the pool.
+        Expired = 3,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Held => "HELD",
+                Self::Confirmed => "CONFIRMED",
+                Self::Cancelled => "CANCELLED",
+                Self::Expired => "EXPIRED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "HELD" => Some(Self::Held),
+                "CONFIRMED" => Some(Self::Confirmed),
+                "CANCELLED" => Some(Self::Cancelled),
+                "EXPIRED" => Some(Self::Expired),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolWaiter {
+    /// The position in the queue. The waiter at position 1 is served next.
+    #[prost(uint64, tag = "1")]
+    pub position: u64,
+    /// The number of units that the waiter wants.
+    #[prost(uint64, tag = "2")]
+    pub quantity: u64,
+    /// The session whose end cancels the wait, or 0.
+    #[prost(uint64, tag = "3")]
+    pub session: u64,
+    /// The caller's name, as passed to Reserve.
+    #[prost(string, tag = "4")]
+    pub owner_id: ::prost::alloc::string::String,
+    /// Milliseconds since the wait began.
+    #[prost(uint64, tag = "5")]
+    pub waited_ms: u64,
+    /// Milliseconds until the wait times out. 0: no limit.
+    #[prost(uint64, tag = "6")]
+    pub wait_remaining_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveRequest {
+    /// Required. The pool to take units from.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Required. How many units to hold: 1 up to the pool's capacity.
+    #[prost(uint64, tag = "2")]
+    pub quantity: u64,
+    /// How long the hold lasts without a confirmation, counted from the grant: 1,000 to 604,800,000 ms
+    /// (7 days). Default: 60,000.
+    #[prost(uint64, optional, tag = "3")]
+    pub hold_ms: ::core::option::Option<u64>,
+    /// The hold is cancelled when this session ends. Default: no session.
+    #[prost(uint64, tag = "4")]
+    pub session: u64,
+    /// The caller's name, for display: at most 1,024 bytes.
+    #[prost(string, tag = "5")]
+    pub owner_id: ::prost::alloc::string::String,
+    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this pool is
+    /// IN_FLIGHT while the first call holds or waits for units: ask again, with a new request id.
+    /// After a confirmation, it gets `confirmed`, and after Return, CONFLICT. After an expiry or a
+    /// cancellation, it reserves again. Another quantity is a MISMATCH.
+    #[prost(string, tag = "8")]
+    pub key: ::prost::alloc::string::String,
+    /// How long `key` stays used after the confirmation: a minute to 100 years, in milliseconds.
+    /// Default: the pool's retention. If the pool has set one, the longer of the two applies.
+    #[prost(uint64, optional, tag = "9")]
+    pub key_retention_ms: ::core::option::Option<u64>,
+    /// Confirm the units in the same commit, without a hold. This cannot be combined with a wait or a
+    /// session. HELD then always means that too few units are free. If enough are, but earlier calls
+    /// wait for them, the error is IN_FLIGHT.
+    #[prost(bool, tag = "10")]
+    pub confirm: bool,
+    /// Record a sale that a restore has lost, even while the restored cluster holds new work back. It
+    /// needs `confirm`, and the permission to manage the pool.
+    #[prost(bool, tag = "11")]
+    pub repair: bool,
+    /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
+    /// little of the reserve, so that its queue can drain. Any other id is ignored.
+    #[prost(string, tag = "17")]
+    pub parent_job: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Recommended for calls that wait: a retry with the same id finds the same waiter or hold.
+    /// Without an id, the wait ends with the deadline of the call.
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+    /// Absent: do not wait.
+    #[prost(oneof = "reserve_request::Wait", tags = "6, 7")]
+    pub wait: ::core::option::Option<reserve_request::Wait>,
+}
+/// Nested message and enum types in `ReserveRequest`.
+pub mod reserve_request {
+    /// Absent: do not wait.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Wait {
+        /// How long to wait for enough units: at most 86,400,000 ms (one day). The timeout survives
+        /// leader changes. Default: 0, which does not wait.
+        #[prost(uint64, tag = "6")]
+        WaitMs(u64),
+        /// Wait as long as the session lives. Requires `session`, and cannot be combined with `wait_ms`.
+        #[prost(bool, tag = "7")]
+        Forever(bool),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The pool that the units came from.
+    #[prost(string, tag = "2")]
+    pub pool: ::prost::alloc::string::String,
+    /// The hold's number within the pool. Pass it with `token` to Confirm, Cancel or Extend.
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    /// The revision of the commit that granted the hold.
+    #[prost(uint64, tag = "4")]
+    pub token: u64,
+    /// The number of units in the hold.
+    #[prost(uint64, tag = "5")]
+    pub quantity: u64,
+    /// The granted duration of the hold in milliseconds. Count it from when you sent the call, plus
+    /// `waited_ms`.
+    #[prost(uint64, tag = "6")]
+    pub hold_ms: u64,
+    /// How long the call waited for the units, in milliseconds.
+    #[prost(uint64, tag = "7")]
+    pub waited_ms: u64,
+    /// The units that are still available in the pool.
+    #[prost(uint64, tag = "8")]
+    pub available: u64,
+    /// The units are confirmed, by `confirm` or by an earlier call with this `key`. There is no hold:
+    /// `id` is 0.
+    #[prost(bool, tag = "9")]
+    pub confirmed: bool,
+    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
+    /// digits. It is the same for every hold with this pool and `key`, and empty without a key.
+    #[prost(string, tag = "10")]
+    pub effect_key: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationGetRequest {
+    /// Required. The pool that the reservation belongs to.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Required. The key that was passed to Reserve.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationGetReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The hold or the sale.
+    #[prost(message, optional, tag = "2")]
+    pub reservation: ::core::option::Option<KeyedReservation>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationConfirmRequest {
+    /// Required. The pool that the hold belongs to.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// The hold's number, as returned by Reserve. Set it together with `token`, or set `key`.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// The hold's token, as returned by Reserve.
+    #[prost(uint64, tag = "3")]
+    pub token: u64,
+    /// The key that was passed to Reserve. Together with `id`, only that hold is confirmed, but the
+    /// call also succeeds if the key is already sold.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
+    /// Required with `key`: the number of units that the buyer has paid for.
+    #[prost(uint64, tag = "5")]
+    pub quantity: u64,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationCancelRequest {
+    /// Required. The pool that the hold belongs to.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// The hold's number, as returned by Reserve. Set it together with `token`, or set `key`.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// The hold's token, as returned by Reserve.
+    #[prost(uint64, tag = "3")]
+    pub token: u64,
+    /// The key that was passed to Reserve, instead of `id` and `token`.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationExtendRequest {
+    /// Required. The pool that the hold belongs to.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// The hold's number, as returned by Reserve. Set it together with `token`, or set `key`.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// The hold's token, as returned by Reserve.
+    #[prost(uint64, tag = "3")]
+    pub token: u64,
+    /// How long the hold should last from now: 1,000 to 604,800,000 ms (7 days). Default: 60,000.
+    #[prost(uint64, optional, tag = "4")]
+    pub hold_ms: ::core::option::Option<u64>,
+    /// The key that was passed to Reserve, instead of `id` and `token`.
+    #[prost(string, tag = "5")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The hold's number within the pool. 0 if `key` had no open hold.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// The hold's state after this call.
+    #[prost(enumeration = "hold::State", tag = "3")]
+    pub state: i32,
+    /// The number of units in the hold.
+    #[prost(uint64, tag = "4")]
+    pub quantity: u64,
+    /// Milliseconds until the hold expires. 0 unless the state is HELD.
+    #[prost(uint64, tag = "5")]
+    pub remaining_ms: u64,
+    /// The units that are still available in the pool.
+    #[prost(uint64, tag = "6")]
+    pub available: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationCancelWaitRequest {
+    /// Required. The pool that the Reserve is waiting for.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Required. The request id of the Reserve to cancel.
+    #[prost(message, optional, tag = "2")]
+    pub reserve: ::core::option::Option<RequestMeta>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReservationCancelWaitReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The number of waits that ended: 1, or 0 if no call was waiting under this id.
+    #[prost(uint64, tag = "2")]
+    pub waits: u64,
+}
+method!(PoolCreateRequest, "/tenure.v1.Pools/Create", PoolReply, namespace);
+reply!(PoolReply, "tenure.v1", "PoolReply", header);
+method!(PoolResizeRequest, "/tenure.v1.Pools/Resize", PoolReply, namespace);
+method!(PoolConfigureRequest, "/tenure.v1.Pools/Configure", PoolReply, namespace);
+method!(PoolRestockRequest, "/tenure.v1.Pools/Restock", PoolReply, namespace);
+method!(PoolReturnRequest, "/tenure.v1.Pools/Return", PoolReply, namespace);
+method!(PoolDeleteRequest, "/tenure.v1.Pools/Delete", PoolReply, namespace);
+method!(PoolGetRequest, "/tenure.v1.Pools/Get", PoolGetReply, namespace);
+reply!(PoolGetReply, "tenure.v1", "PoolGetReply", header);
+method!(PoolListRequest, "/tenure.v1.Pools/List", PoolListReply, namespace);
+reply!(PoolListReply, "tenure.v1", "PoolListReply", header);
+method!(PoolSalesRequest, "/tenure.v1.Pools/Sales", PoolSalesReply, namespace);
+reply!(PoolSalesReply, "tenure.v1", "PoolSalesReply", header);
+method!(ReserveRequest, "/tenure.v1.Reservations/Reserve", ReserveReply, namespace);
+reply!(ReserveReply, "tenure.v1", "ReserveReply", header);
+method!(
+    ReservationGetRequest, "/tenure.v1.Reservations/Get", ReservationGetReply, namespace
+);
+reply!(ReservationGetReply, "tenure.v1", "ReservationGetReply", header);
+method!(
+    ReservationConfirmRequest, "/tenure.v1.Reservations/Confirm", ReservationReply,
+    namespace
+);
+reply!(ReservationReply, "tenure.v1", "ReservationReply", header);
+method!(
+    ReservationCancelRequest, "/tenure.v1.Reservations/Cancel", ReservationReply,
+    namespace
+);
+method!(
+    ReservationExtendRequest, "/tenure.v1.Reservations/Extend", ReservationReply,
+    namespace
+);
+method!(
+    ReservationCancelWaitRequest, "/tenure.v1.Reservations/CancelWait",
+    ReservationCancelWaitReply, namespace
+);
+reply!(ReservationCancelWaitReply, "tenure.v1", "ReservationCancelWaitReply", header);
 /// Identifies a request, to detect a different one under the same key. Fingerprints of
 /// different algorithms cannot be compared: then the request is refused with MISMATCH.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3659,34 +4279,6 @@ pub struct SearchReply {
     /// Pass this as `after` to get the next page, even if this one is empty. Empty on the last page.
     #[prost(string, tag = "5")]
     pub next: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyedReservation {
-    /// The pool that the units came from.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// The idempotency key that was passed to Reserve.
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// `held`, `confirmed` or `returned`. A hold that is `cancelled` or `expired` is kept for a
-    /// minute.
-    #[prost(string, tag = "3")]
-    pub state: ::prost::alloc::string::String,
-    /// The revision of the commit that granted the hold.
-    #[prost(uint64, tag = "4")]
-    pub token: u64,
-    /// The number of units. 0 if more than 4,294,967,295 were confirmed.
-    #[prost(uint64, tag = "5")]
-    pub quantity: u64,
-    /// Milliseconds since the units were confirmed or returned, or else since the grant.
-    #[prost(uint64, tag = "6")]
-    pub since_ms: u64,
-    /// Milliseconds until the hold expires or, if it has ended, until it is forgotten.
-    #[prost(uint64, tag = "7")]
-    pub remaining_ms: u64,
-    /// The key that was returned for other systems, as in ReserveReply.
-    #[prost(string, tag = "8")]
-    pub effect_key: ::prost::alloc::string::String,
 }
 method!(
     IdempotencyBeginRequest, "/tenure.v1.Idempotency/Begin", IdempotencyBeginReply,
@@ -5342,489 +5934,6 @@ method!(RecordStoreGetRequest, "/tenure.v1.RecordStore/Get", RecordStoreStatus);
 reply!(RecordStoreStatus, "tenure.v1", "RecordStoreStatus");
 method!(RecordStoreClaimRequest, "/tenure.v1.RecordStore/Claim", RecordStoreStatus);
 method!(RecordStoreDetachRequest, "/tenure.v1.RecordStore/Detach", RecordStoreStatus);
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Pool {
-    /// Identifies the pool within its namespace.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The total number of units: held, confirmed and available.
-    #[prost(uint64, tag = "2")]
-    pub capacity: u64,
-    /// Units in holds that are not confirmed.
-    #[prost(uint64, tag = "3")]
-    pub held: u64,
-    /// Confirmed units, which are unavailable until they are returned.
-    #[prost(uint64, tag = "4")]
-    pub confirmed: u64,
-    /// The remaining units. While there are waiters, they are reserved for them.
-    #[prost(uint64, tag = "5")]
-    pub available: u64,
-    /// The number of Reserve calls that are waiting for units.
-    #[prost(uint64, tag = "6")]
-    pub waiter_count: u64,
-    /// The revision at which the pool was created.
-    #[prost(uint64, tag = "7")]
-    pub create_revision: u64,
-    /// How long the longest waiter has been waiting, in milliseconds. 0 without waiters.
-    #[prost(uint64, tag = "8")]
-    pub waited_ms: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolCreateRequest {
-    /// Required. A name for the new pool: 1 to 1,024 bytes, without NUL.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The total number of units: at most 10^15. Default: 0, so that you can add units later.
-    #[prost(uint64, tag = "2")]
-    pub capacity: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolResizeRequest {
-    /// Required. The pool to resize.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Required. The new total number of units: at most 10^15, and no fewer than are held or
-    /// confirmed.
-    #[prost(uint64, optional, tag = "2")]
-    pub capacity: ::core::option::Option<u64>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolRestockRequest {
-    /// Required. The pool to add units to.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Required. How many units to add: at least 1. The capacity cannot exceed 10^15.
-    #[prost(uint64, tag = "2")]
-    pub quantity: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolReturnRequest {
-    /// Required. The pool that the units came from.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Required. How many confirmed units to make available again: at least 1.
-    #[prost(uint64, tag = "2")]
-    pub quantity: u64,
-    /// The `key` of the confirmed reservation. Its units return once: a repeat succeeds, and changes
-    /// nothing. NOT_FOUND if the key is not confirmed or has expired, MISMATCH for another quantity.
-    #[prost(string, tag = "3")]
-    pub key: ::prost::alloc::string::String,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolDeleteRequest {
-    /// Required. The pool to delete.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The pool after the change, or before it was deleted. `waiter_count` is not set.
-    #[prost(message, optional, tag = "2")]
-    pub pool: ::core::option::Option<Pool>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolGetRequest {
-    /// Required. The pool to read.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The largest number of holds, and of waiters, to return: 1 to 1,000. Default: 100.
-    #[prost(uint32, optional, tag = "2")]
-    pub limit: ::core::option::Option<u32>,
-    /// `next` of the previous page: list the holds after this number.
-    #[prost(uint64, tag = "3")]
-    pub after: u64,
-    #[prost(bool, tag = "4")]
-    pub stale: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PoolGetReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The pool's capacity, and how much of it is in use.
-    #[prost(message, optional, tag = "2")]
-    pub pool: ::core::option::Option<Pool>,
-    /// By ascending number: current holds, and holds that ended within the last minute.
-    #[prost(message, repeated, tag = "3")]
-    pub holds: ::prost::alloc::vec::Vec<Hold>,
-    /// The waiters, in the order in which they will be served.
-    #[prost(message, repeated, tag = "4")]
-    pub waiters: ::prost::alloc::vec::Vec<PoolWaiter>,
-    /// Pass this as `after` to get the next page of holds. 0 on the last page.
-    #[prost(uint64, tag = "5")]
-    pub next: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolListRequest {
-    /// Only names with this prefix.
-    #[prost(string, tag = "1")]
-    pub prefix: ::prost::alloc::string::String,
-    /// The largest number of items in a page: 1 to 1,000. Default: 100.
-    #[prost(uint32, optional, tag = "2")]
-    pub limit: ::core::option::Option<u32>,
-    /// `next` of the previous page: list the names after this one.
-    #[prost(string, tag = "3")]
-    pub after: ::prost::alloc::string::String,
-    #[prost(bool, tag = "4")]
-    pub stale: bool,
-    /// Only pools with waiters.
-    #[prost(bool, tag = "5")]
-    pub waited: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PoolListReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// One page of pools, sorted by name.
-    #[prost(message, repeated, tag = "2")]
-    pub pools: ::prost::alloc::vec::Vec<Pool>,
-    /// Pass this as `after` to get the next page. Empty on the last page.
-    #[prost(string, tag = "3")]
-    pub next: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Hold {
-    /// Numbered from 1 within the pool, in the order of the grants.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// The revision of the commit that granted the hold. Several holds can have the same one.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// The number of units in the hold.
-    #[prost(uint64, tag = "3")]
-    pub quantity: u64,
-    /// Whether the hold is still open, or how it ended.
-    #[prost(enumeration = "hold::State", tag = "4")]
-    pub state: i32,
-    /// The session whose end cancels the hold, or 0.
-    #[prost(uint64, tag = "5")]
-    pub session: u64,
-    /// The caller's name, as passed to Reserve.
-    #[prost(string, tag = "6")]
-    pub owner_id: ::prost::alloc::string::String,
-    /// Milliseconds since the grant.
-    #[prost(uint64, tag = "7")]
-    pub age_ms: u64,
-    /// Milliseconds until the hold expires or, if it has ended, until it is forgotten.
-    #[prost(uint64, tag = "8")]
-    pub remaining_ms: u64,
-}
-/// Nested message and enum types in `Hold`.
-pub mod hold {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum State {
-        /// The units are set aside until the hold is confirmed, is cancelled or expires.
-        Held = 0,
-        /// The units are taken until Return is called.
-        Confirmed = 1,
-        /// The hold was cancelled, and its units went back to the pool.
-        Cancelled = 2,
-        /// The hold was not confirmed in time, and its units went back to the pool.
-        Expired = 3,
-    }
-    impl State {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Held => "HELD",
-                Self::Confirmed => "CONFIRMED",
-                Self::Cancelled => "CANCELLED",
-                Self::Expired => "EXPIRED",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "HELD" => Some(Self::Held),
-                "CONFIRMED" => Some(Self::Confirmed),
-                "CANCELLED" => Some(Self::Cancelled),
-                "EXPIRED" => Some(Self::Expired),
-                _ => None,
-            }
-        }
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PoolWaiter {
-    /// The position in the queue. The waiter at position 1 is served next.
-    #[prost(uint64, tag = "1")]
-    pub position: u64,
-    /// The number of units that the waiter wants.
-    #[prost(uint64, tag = "2")]
-    pub quantity: u64,
-    /// The session whose end cancels the wait, or 0.
-    #[prost(uint64, tag = "3")]
-    pub session: u64,
-    /// The caller's name, as passed to Reserve.
-    #[prost(string, tag = "4")]
-    pub owner_id: ::prost::alloc::string::String,
-    /// Milliseconds since the wait began.
-    #[prost(uint64, tag = "5")]
-    pub waited_ms: u64,
-    /// Milliseconds until the wait times out. 0: no limit.
-    #[prost(uint64, tag = "6")]
-    pub wait_remaining_ms: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReserveRequest {
-    /// Required. The pool to take units from.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Required. How many units to hold: 1 up to the pool's capacity.
-    #[prost(uint64, tag = "2")]
-    pub quantity: u64,
-    /// How long the hold lasts without a confirmation, counted from the grant: 1,000 to 604,800,000 ms
-    /// (7 days). Default: 60,000.
-    #[prost(uint64, optional, tag = "3")]
-    pub hold_ms: ::core::option::Option<u64>,
-    /// The hold is cancelled when this session ends. Default: no session.
-    #[prost(uint64, tag = "4")]
-    pub session: u64,
-    /// The caller's name, for display: at most 1,024 bytes.
-    #[prost(string, tag = "5")]
-    pub owner_id: ::prost::alloc::string::String,
-    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this pool is
-    /// IN_FLIGHT while the first call holds or waits for units: ask again, with a new request id.
-    /// After a confirmation, it gets `confirmed`, and after Return, CONFLICT. After an expiry or a
-    /// cancellation, it reserves again. Another quantity is a MISMATCH.
-    #[prost(string, tag = "8")]
-    pub key: ::prost::alloc::string::String,
-    /// How long `key` stays used after the confirmation: a minute to 100 years, in milliseconds.
-    /// Default: 604,800,000 (7 days).
-    #[prost(uint64, optional, tag = "9")]
-    pub key_retention_ms: ::core::option::Option<u64>,
-    /// Confirm the units in the same commit, without a hold. This cannot be combined with a wait or a
-    /// session.
-    #[prost(bool, tag = "10")]
-    pub confirm: bool,
-    /// Record a sale that a restore has lost, even while the restored cluster holds new work back. It
-    /// needs `confirm`, and the permission to manage the pool.
-    #[prost(bool, tag = "11")]
-    pub repair: bool,
-    /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
-    /// little of the reserve, so that its queue can drain. Any other id is ignored.
-    #[prost(string, tag = "17")]
-    pub parent_job: ::prost::alloc::string::String,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    /// Recommended for calls that wait: a retry with the same id finds the same waiter or hold.
-    /// Without an id, the wait ends with the deadline of the call.
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-    /// Absent: do not wait.
-    #[prost(oneof = "reserve_request::Wait", tags = "6, 7")]
-    pub wait: ::core::option::Option<reserve_request::Wait>,
-}
-/// Nested message and enum types in `ReserveRequest`.
-pub mod reserve_request {
-    /// Absent: do not wait.
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Wait {
-        /// How long to wait for enough units: at most 86,400,000 ms (one day). The timeout survives
-        /// leader changes. Default: 0, which does not wait.
-        #[prost(uint64, tag = "6")]
-        WaitMs(u64),
-        /// Wait as long as the session lives. Requires `session`, and cannot be combined with `wait_ms`.
-        #[prost(bool, tag = "7")]
-        Forever(bool),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReserveReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The pool that the units came from.
-    #[prost(string, tag = "2")]
-    pub pool: ::prost::alloc::string::String,
-    /// The hold's number within the pool. Pass it with `token` to Confirm, Cancel or Extend.
-    #[prost(uint64, tag = "3")]
-    pub id: u64,
-    /// The revision of the commit that granted the hold.
-    #[prost(uint64, tag = "4")]
-    pub token: u64,
-    /// The number of units in the hold.
-    #[prost(uint64, tag = "5")]
-    pub quantity: u64,
-    /// The granted duration of the hold in milliseconds. Count it from when you sent the call, plus
-    /// `waited_ms`.
-    #[prost(uint64, tag = "6")]
-    pub hold_ms: u64,
-    /// How long the call waited for the units, in milliseconds.
-    #[prost(uint64, tag = "7")]
-    pub waited_ms: u64,
-    /// The units that are still available in the pool.
-    #[prost(uint64, tag = "8")]
-    pub available: u64,
-    /// The units are confirmed, by `confirm` or by an earlier call with this `key`. There is no hold:
-    /// `id` is 0.
-    #[prost(bool, tag = "9")]
-    pub confirmed: bool,
-    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
-    /// digits. It is the same for every hold with this pool and `key`, and empty without a key.
-    #[prost(string, tag = "10")]
-    pub effect_key: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationConfirmRequest {
-    /// Required. The pool that the hold belongs to.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Required. The hold's number, as returned by Reserve.
-    #[prost(uint64, tag = "2")]
-    pub id: u64,
-    /// Required. The hold's token, as returned by Reserve.
-    #[prost(uint64, tag = "3")]
-    pub token: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationCancelRequest {
-    /// Required. The pool that the hold belongs to.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Required. The hold's number, as returned by Reserve.
-    #[prost(uint64, tag = "2")]
-    pub id: u64,
-    /// Required. The hold's token, as returned by Reserve.
-    #[prost(uint64, tag = "3")]
-    pub token: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationExtendRequest {
-    /// Required. The pool that the hold belongs to.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Required. The hold's number, as returned by Reserve.
-    #[prost(uint64, tag = "2")]
-    pub id: u64,
-    /// Required. The hold's token, as returned by Reserve.
-    #[prost(uint64, tag = "3")]
-    pub token: u64,
-    /// How long the hold should last from now: 1,000 to 604,800,000 ms (7 days). Default: 60,000.
-    #[prost(uint64, optional, tag = "4")]
-    pub hold_ms: ::core::option::Option<u64>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The hold's number within the pool.
-    #[prost(uint64, tag = "2")]
-    pub id: u64,
-    /// The hold's state after this call.
-    #[prost(enumeration = "hold::State", tag = "3")]
-    pub state: i32,
-    /// The number of units in the hold.
-    #[prost(uint64, tag = "4")]
-    pub quantity: u64,
-    /// Milliseconds until the hold expires. 0 unless the state is HELD.
-    #[prost(uint64, tag = "5")]
-    pub remaining_ms: u64,
-    /// The units that are still available in the pool.
-    #[prost(uint64, tag = "6")]
-    pub available: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationCancelWaitRequest {
-    /// Required. The pool that the Reserve is waiting for.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Required. The request id of the Reserve to cancel.
-    #[prost(message, optional, tag = "2")]
-    pub reserve: ::core::option::Option<RequestMeta>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationCancelWaitReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The number of waits that ended: 1, or 0 if no call was waiting under this id.
-    #[prost(uint64, tag = "2")]
-    pub waits: u64,
-}
-method!(PoolCreateRequest, "/tenure.v1.Pools/Create", PoolReply, namespace);
-reply!(PoolReply, "tenure.v1", "PoolReply", header);
-method!(PoolResizeRequest, "/tenure.v1.Pools/Resize", PoolReply, namespace);
-method!(PoolRestockRequest, "/tenure.v1.Pools/Restock", PoolReply, namespace);
-method!(PoolReturnRequest, "/tenure.v1.Pools/Return", PoolReply, namespace);
-method!(PoolDeleteRequest, "/tenure.v1.Pools/Delete", PoolReply, namespace);
-method!(PoolGetRequest, "/tenure.v1.Pools/Get", PoolGetReply, namespace);
-reply!(PoolGetReply, "tenure.v1", "PoolGetReply", header);
-method!(PoolListRequest, "/tenure.v1.Pools/List", PoolListReply, namespace);
-reply!(PoolListReply, "tenure.v1", "PoolListReply", header);
-method!(ReserveRequest, "/tenure.v1.Reservations/Reserve", ReserveReply, namespace);
-reply!(ReserveReply, "tenure.v1", "ReserveReply", header);
-method!(
-    ReservationConfirmRequest, "/tenure.v1.Reservations/Confirm", ReservationReply,
-    namespace
-);
-reply!(ReservationReply, "tenure.v1", "ReservationReply", header);
-method!(
-    ReservationCancelRequest, "/tenure.v1.Reservations/Cancel", ReservationReply,
-    namespace
-);
-method!(
-    ReservationExtendRequest, "/tenure.v1.Reservations/Extend", ReservationReply,
-    namespace
-);
-method!(
-    ReservationCancelWaitRequest, "/tenure.v1.Reservations/CancelWait",
-    ReservationCancelWaitReply, namespace
-);
-reply!(ReservationCancelWaitReply, "tenure.v1", "ReservationCancelWaitReply", header);
 /// The expected state of a schedule, for compare-and-set. Set exactly one field.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScheduleExpect {
@@ -5974,6 +6083,15 @@ pub struct ScheduleRunRequest {
     /// Required. The schedule whose job to enqueue.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Run the missed tick of this time, in milliseconds since 1970. The job has the tick's time and
+    /// effect key, and the calendar does not move. CONFLICT if the tick is not listed as missed, or if
+    /// its job would merge into an unfinished one. INVALID if the time is not a tick, or is in the
+    /// future. Only the test server accepts any future time. It cannot be part of a transaction.
+    #[prost(uint64, optional, tag = "2")]
+    pub at_unix_ms: ::core::option::Option<u64>,
+    /// Also run a past tick that is not listed as missed. Its job may have run before.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -5986,6 +6104,43 @@ pub struct ScheduleRunReply {
     /// The job that was enqueued, or the existing job that it duplicates.
     #[prost(message, optional, tag = "2")]
     pub job: ::core::option::Option<EnqueuedJob>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScheduleDismissRequest {
+    /// Required. The schedule whose missed ticks to give up.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScheduleDismissReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The schedule had missed ticks.
+    #[prost(bool, tag = "2")]
+    pub dismissed: bool,
+}
+/// Consecutive ticks that have not run.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissedTicks {
+    /// The first of the ticks, in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub first_unix_ms: u64,
+    /// The last of the ticks.
+    #[prost(uint64, tag = "2")]
+    pub last_unix_ms: u64,
+    /// The number of ticks. Counting stops at 100,000 for one outage.
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+    /// The calendar that the schedule had at that time.
+    #[prost(string, tag = "4")]
+    pub calendar: ::prost::alloc::string::String,
+    /// The time zone of that calendar. Empty means UTC.
+    #[prost(string, tag = "5")]
+    pub time_zone: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Schedule {
@@ -6041,9 +6196,9 @@ pub struct Schedule {
     #[prost(uint64, tag = "19")]
     pub grace_ms: u64,
     /// The first of these that applies: `paused`; `refused` (see `last_error`); `late` (see
-    /// `late_ms`); `failing` (see `failed_job_id`); `missed` (the last tick was later than
-    /// `grace_ms`); `waiting` (the last run is in a backlog of over a minute, or none has ended for a
-    /// minute and three ticks); `overlapping` (the last tick was skipped for an unfinished job); `ok`.
+    /// `late_ms`); `failing` (see `failed_job_id`); `missed` (see `missed` and `missed_unlisted`);
+    /// `waiting` (the last run is in a backlog of over a minute, or none has ended for a minute and
+    /// three ticks); `overlapping` (the last tick was skipped for an unfinished job); `ok`.
     #[prost(string, tag = "20")]
     pub state: ::prost::alloc::string::String,
     /// How many ticks were skipped since the last run. Ticks that were due together count as one.
@@ -6059,6 +6214,16 @@ pub struct Schedule {
     /// The newest job with a failed attempt. Empty once it or a later one is done or cancelled.
     #[prost(string, tag = "24")]
     pub failed_job_id: ::prost::alloc::string::String,
+    /// The missed ticks that were neither run nor dismissed: at most 32 ranges, oldest first. With
+    /// `@every` or `grace_ms`, the next tick that runs dismisses them.
+    #[prost(message, repeated, tag = "25")]
+    pub missed: ::prost::alloc::vec::Vec<MissedTicks>,
+    /// The number of older missed ticks that no longer fit into `missed`. Only Dismiss resets it.
+    #[prost(uint64, tag = "26")]
+    pub missed_unlisted: u64,
+    /// How many ticks the schedule has ever missed, including those that were run or dismissed later.
+    #[prost(uint64, tag = "27")]
+    pub missed_total: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScheduleGetRequest {
@@ -6121,6 +6286,11 @@ method!(
 reply!(ScheduleResumeReply, "tenure.v1", "ScheduleResumeReply", header);
 method!(ScheduleRunRequest, "/tenure.v1.Schedules/Run", ScheduleRunReply, namespace);
 reply!(ScheduleRunReply, "tenure.v1", "ScheduleRunReply", header);
+method!(
+    ScheduleDismissRequest, "/tenure.v1.Schedules/Dismiss", ScheduleDismissReply,
+    namespace
+);
+reply!(ScheduleDismissReply, "tenure.v1", "ScheduleDismissReply", header);
 method!(ScheduleGetRequest, "/tenure.v1.Schedules/Get", ScheduleGetReply, namespace);
 reply!(ScheduleGetReply, "tenure.v1", "ScheduleGetReply", header);
 method!(ScheduleListRequest, "/tenure.v1.Schedules/List", ScheduleListReply, namespace);

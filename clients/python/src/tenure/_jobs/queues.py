@@ -209,10 +209,7 @@ def new_job(payload: object, options: ScheduledJobOptions) -> Json:
         if name in job:
             job[field] = milliseconds(job.pop(name), name)
     if "at" in job:
-        at = job.pop("at")
-        if not isinstance(at, datetime) or at.utcoffset() is None:
-            raise InvalidError(f"at is {at!r}: use a datetime with a time zone")
-        job["run_at_unix_ms"] = max(round(at.timestamp() * 1000), 0)
+        job["run_at_unix_ms"] = _unix_ms(job.pop("at"))
     if "merge_key" in job:
         if "key" in job:
             raise InvalidError("use key or merge_key, not both")
@@ -247,6 +244,16 @@ def check_payload_size(encoded: bytes) -> None:
         )
 
 
+def _unix_ms(at: object) -> int:
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise InvalidError(f"at is {at!r}: use a datetime with a time zone")
+    return max(round(at.timestamp() * 1000), 0)
+
+
+def _time(unix_ms: str) -> datetime:
+    return datetime.fromtimestamp(int(unix_ms) / 1000, UTC)
+
+
 def _choice(label: str, value: str, choices: dict[str, str]) -> str:
     if value not in choices:
         raise InvalidError(f"{label} is `{value}`: use {' or '.join(choices)}")
@@ -263,6 +270,15 @@ def _encode(payload: object) -> str | bytes:
 
 
 @dataclass(frozen=True)
+class MissedTicks:
+    """Consecutive ticks that have not run."""
+
+    first: datetime
+    last: datetime
+    count: int
+
+
+@dataclass(frozen=True)
 class ScheduleInfo:
     """The state of a schedule."""
 
@@ -274,6 +290,8 @@ class ScheduleInfo:
     """`ok`, `paused`, `refused`, `late`, `failing`, `missed`, `waiting` or `overlapping`."""
     next: list[datetime]
     """The next five ticks. Empty while the schedule is paused."""
+    missed: list[MissedTicks]
+    """The missed ticks that were neither run nor dismissed, oldest first."""
 
 
 def put(
@@ -318,9 +336,18 @@ def get(schedule: Handle) -> Flow[ScheduleInfo | None]:
             raise
         return None
     info = response["schedule"]
-    ticks = [datetime.fromtimestamp(int(ms) / 1000, UTC) for ms in info["next_unix_ms"]]
-    zone = info["time_zone"] or "UTC"
-    return ScheduleInfo(info["calendar"], zone, info["queue"], info["paused"], info["state"], ticks)
+    return ScheduleInfo(
+        calendar=info["calendar"],
+        time_zone=info["time_zone"] or "UTC",
+        queue=info["queue"],
+        paused=info["paused"],
+        state=info["state"],
+        next=[_time(unix_ms) for unix_ms in info["next_unix_ms"]],
+        missed=[
+            MissedTicks(_time(it["first_unix_ms"]), _time(it["last_unix_ms"]), int(it["count"]))
+            for it in info["missed"]
+        ],
+    )
 
 
 def pause(schedule: Handle) -> Flow[None]:
@@ -333,10 +360,23 @@ def resume(schedule: Handle) -> Flow[None]:
     yield from _change(schedule, "resume")
 
 
-def run(schedule: Handle) -> Flow[str]:
+def run(schedule: Handle, *, at: datetime | None = None, force: bool = False) -> Flow[str]:
     """Enqueues the job now, even during a pause, and returns its id. With `no_overlap`, that may be
-    an unfinished earlier job. Raises `NotFoundError` if the schedule does not exist."""
-    return str((yield from _change(schedule, "run"))["job"]["id"])
+    an unfinished earlier job. Raises `NotFoundError` if the schedule does not exist.
+
+    at: runs the missed tick of this time, once. Its job has the tick's time and effect key, and the
+    calendar does not move. Raises `ConflictError` if the tick is not listed as missed. Only the
+    test server accepts a future time.
+    force: also runs a past tick that is not listed as missed. Its job may have run before.
+    """
+    body = given(name=schedule.name, at_unix_ms=None if at is None else _unix_ms(at), force=force)
+    response = yield from schedule._core.change("/v1/schedules:run", body)
+    return str(response["job"]["id"])
+
+
+def dismiss(schedule: Handle) -> Flow[None]:
+    """Gives up all missed ticks. Raises `NotFoundError` if the schedule does not exist."""
+    yield from _change(schedule, "dismiss")
 
 
 def delete(schedule: Handle) -> Flow[bool]:
@@ -356,6 +396,7 @@ class Schedule(Handle):
     pause = blocking(pause)
     resume = blocking(resume)
     run = blocking(run)
+    dismiss = blocking(dismiss)
     delete = blocking(delete)
 
 
@@ -367,4 +408,5 @@ class AsyncSchedule(Handle):
     pause = awaiting(pause)
     resume = awaiting(resume)
     run = awaiting(run)
+    dismiss = awaiting(dismiss)
     delete = awaiting(delete)

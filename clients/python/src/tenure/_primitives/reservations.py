@@ -2,26 +2,24 @@
 
 A hold is renewed until it is confirmed or cancelled. If its process dies, or the program forgets
 it, it expires and its units return to the pool. With a key, a repeat waits for the first hold, and
-takes no units if that was confirmed.
+takes no units if that was confirmed. `pools.py` has the calls that name a hold by its key.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 
 from .._leases.lease import WorkLease, is_late, keep_renewed
-from .._leases.session import TTL, process
-from .._once.keys import Id, id_text, key_fields
+from .._leases.session import process
 from .._once.scope import current_work
 from .._transport.clock import Duration, now
 from .._transport.context import current_context
 from .._transport.core import Core, Json
 from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
-    ConflictError,
     FencedError,
-    HeldError,
     InFlightError,
     InvalidError,
     RefusedError,
@@ -30,9 +28,11 @@ from .._transport.errors import (
     UnknownError,
     is_temporary,
 )
-from .._transport.flows import Flow, Handle, HasCore, Pause, awaiting, blocking
+from .._transport.flows import Flow, HasCore, Pause, awaiting, blocking
 from .._transport.request_ids import Request
 from .._transport.retries import PAUSE_MAX
+
+log = logging.getLogger("tenure")
 
 HOLD = 60.0
 # A repeat waits this much longer than the hold of a dead predecessor can last.
@@ -42,90 +42,17 @@ _CONFIRM = "/v1/reservations:confirm"
 _EXTEND = "/v1/reservations:extend"
 
 
-def create(pool: Handle, size: int) -> Flow[None]:
-    """Creates the pool with `size` units. Raises `ConflictError` if it exists."""
-    yield from pool._core.change("/v1/pools:create", {"name": pool.name, "capacity": size})
-
-
-def restock(pool: Handle, quantity: int) -> Flow[None]:
-    """Adds `quantity` units to the pool. Raises `NotFoundError` if it does not exist."""
-    _check_quantity(quantity)
-    yield from pool._core.change("/v1/pools:restock", {"name": pool.name, "quantity": quantity})
-
-
-def available(pool: Handle) -> Flow[int]:
-    """Returns how many units are free. Raises `NotFoundError` if the pool does not exist."""
-    response = yield from pool._core.read("/v1/pools:get", {"name": pool.name, "limit": 1})
-    return int(response["pool"]["available"])
-
-
-def take(
-    pool: Handle, key: Id, quantity: int = 1, *, key_retention: Duration | None = None
-) -> Flow[bool]:
-    """Takes `quantity` units in one commit, once for each `key`. Returns whether the key has
-    them: false if too few are free, or if it has given them back. Raises `NotFoundError` if the
-    pool does not exist, and `MismatchError` for a repeat with another quantity.
-
-    key_retention: for how many seconds a repeat is recognised, and the units can be given back: at
-    least 60, or `math.inf`. The default is 7 days.
-    """
-    _check_quantity(quantity)
-    body = {"pool": pool.name, "quantity": quantity, "confirm": True}
-    body.update(key_fields(id_text(key), key_retention))
-
-    until = now() + TTL + EXPIRY_MARGIN
-    while True:
-        current_context().owner.check_not_abandoned()
-        try:
-            yield from pool._core.change("/v1/reservations:reserve", body)
-            return True
-        except HeldError, ConflictError:
-            return False
-        except InFlightError as error:
-            # A `reserve` with this key holds the units, and may still confirm them.
-            pause = _pause_before_retry(error, until)
-        yield Pause(pause)
-
-
-def _check_quantity(quantity: int) -> None:
+def check_quantity(quantity: int) -> None:
     if quantity < 1:
         raise InvalidError(f"quantity is {quantity}: it must be at least 1")
 
 
-def _pause_before_retry(error: InFlightError, until: float) -> float:
+def pause_before_retry(error: InFlightError, until: float) -> float:
     """Raises the error if no time is left."""
     left = until - now()
     if left <= 0:
         raise error
     return min(max(error.retry_after, 0.1), left)
-
-
-def return_units(pool: Handle, key: Id, quantity: int = 1) -> Flow[None]:
-    """Returns the `quantity` units that `key` has taken or confirmed. A repeat changes nothing.
-    Raises `NotFoundError` if the key has taken none or has expired, and `MismatchError` for another
-    quantity."""
-    body = {"name": pool.name, "quantity": quantity, "key": id_text(key)}
-    yield from pool._core.deliver("/v1/pools:return", body)
-
-
-class Pool(Handle):
-    """Units that customers can take or reserve, such as the seats of a concert."""
-
-    create = blocking(create)
-    restock = blocking(restock)
-    available = blocking(available)
-    take = blocking(take)
-    give_back = blocking(return_units)
-
-
-class AsyncPool(Handle):
-    """A `Pool` for asyncio."""
-
-    create = awaiting(create)
-    restock = awaiting(restock)
-    available = awaiting(available)
-    take = awaiting(take)
-    give_back = awaiting(return_units)
 
 
 class ReservationBase(HasCore):
@@ -140,6 +67,8 @@ class ReservationBase(HasCore):
         """Whether the reservation is final, through this hold or an earlier one with its key."""
         self._effect_key: str = response["effect_key"]
         self._is_confirming = False
+        self._is_cancelled = False
+        self._is_renewed = False
 
         ttl = int(response["hold_ms"]) / 1000
         began = sent + int(response["waited_ms"]) / 1000
@@ -162,9 +91,17 @@ class ReservationBase(HasCore):
         if not self.confirmed:
             self._lease.check()
 
+    @property
+    def _is_decided(self) -> bool:
+        return self.confirmed or self._is_confirming or self._is_cancelled
+
     def __del__(self) -> None:
-        if hasattr(self, "_lease") and not self._is_confirming:
-            self._lease.end("the program has dropped it")
+        if not hasattr(self, "_lease") or self._is_confirming:
+            return
+        # A hold with a fixed time is a cart, which another process may still confirm.
+        if self._is_renewed and not self._is_decided:
+            log.warning("a hold of `%s` was dropped without confirm() or cancel()", self.pool)
+        self._lease.end("the program has dropped it")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.quantity} of {self.pool}>"
@@ -172,6 +109,12 @@ class ReservationBase(HasCore):
 
 def _name(hold: ReservationBase) -> Json:
     return {"pool": hold.pool, "id": hold.id, "token": hold.token}
+
+
+def _confirmation(hold: ReservationBase) -> Json:
+    """With the key, the server recognises the sale even after it has forgotten the hold."""
+    sale = {} if hold._key is None else {"key": hold._key, "quantity": hold.quantity}
+    return {**_name(hold), **sale}
 
 
 def confirm(hold: ReservationBase) -> Flow[None]:
@@ -190,7 +133,7 @@ def confirm(hold: ReservationBase) -> Flow[None]:
     try:
         while not hold.confirmed:
             try:
-                yield from core.wait(_CONFIRM, _name(hold), request, 0)
+                yield from core.wait(_CONFIRM, _confirmation(hold), request, 0)
                 hold.confirmed = True
             except TenureError as error:
                 if core.is_replaced or not is_temporary(error):
@@ -201,7 +144,7 @@ def confirm(hold: ReservationBase) -> Flow[None]:
         lease.end(str(error))
         raise
     except BaseException:
-        core.deliver_later(_CONFIRM, _name(hold), ends=lease)
+        core.deliver_later(_CONFIRM, _confirmation(hold), ends=lease)
         raise
     finally:
         request.done()
@@ -209,6 +152,7 @@ def confirm(hold: ReservationBase) -> Flow[None]:
 
 def cancel(hold: ReservationBase) -> Flow[None]:
     """Returns the units to the pool, unless the hold is confirmed or has expired."""
+    hold._is_cancelled = True
     if not (hold.confirmed or hold._is_confirming or hold._lease.has_ended()):
         hold._lease.end("it is cancelled")
         with contextlib.suppress(FencedError):
@@ -232,14 +176,25 @@ def give_back(hold: ReservationBase) -> Flow[None]:
         yield from cancel(hold)
 
 
-def leave(hold: ReservationBase) -> Flow[None]:
-    """Ends the hold after a `with` block. An unreachable server does not fail the block."""
-    with contextlib.suppress(UnavailableError, UnknownError):
-        yield from cancel(hold)
+def leave(hold: ReservationBase, has_failed: bool) -> Flow[None]:
+    """Ends the hold after a `with` block. An unreachable server does not fail the cancellation."""
+    if has_failed or hold._is_decided:
+        with contextlib.suppress(UnavailableError, UnknownError):
+            yield from cancel(hold)
+        return
+
+    # The units may be paid for. Keeping them can be undone, but selling them twice cannot.
+    yield from confirm(hold)
+    raise InvalidError(
+        f"the block of a reservation of `{hold.pool}` has ended without confirm() or cancel(), so "
+        "its units were kept: call confirm() to keep them, or cancel() to free them"
+    )
 
 
 class Reservation(ReservationBase):
-    """Units of a pool. Leaving the `with` block returns them, unless they are confirmed."""
+    """Units of a pool. A `with` block must call `confirm` or `cancel`. An exception cancels an
+    unconfirmed hold. A block that ends without either keeps the units, and raises `InvalidError`.
+    """
 
     confirm = blocking(confirm)
     cancel = blocking(cancel)
@@ -249,12 +204,12 @@ class Reservation(ReservationBase):
         self._lease.ends_with_handler = False
         return self
 
-    def __exit__(self, *error: object) -> None:
-        self._core.run(leave(self))
+    def __exit__(self, kind: object, *error: object) -> None:
+        self._core.run(leave(self, has_failed=kind is not None))
 
 
 class AsyncReservation(ReservationBase):
-    """Units of a pool. Leaving the `async with` block returns them, unless they are confirmed."""
+    """A `Reservation` for asyncio."""
 
     confirm = awaiting(confirm)
     cancel = awaiting(cancel)
@@ -264,8 +219,8 @@ class AsyncReservation(ReservationBase):
         self._lease.ends_with_handler = False
         return self
 
-    async def __aexit__(self, *error: object) -> None:
-        await self._core.run_async(leave(self))
+    async def __aexit__(self, kind: object, *error: object) -> None:
+        await self._core.run_async(leave(self, has_failed=kind is not None))
 
 
 def reserve[H: ReservationBase](
@@ -280,24 +235,27 @@ def reserve[H: ReservationBase](
 ) -> Flow[H]:
     """Takes a hold, and starts renewing it if `renew` is set. While an earlier hold has the same
     key, this waits for it to be confirmed or to end."""
-    _check_quantity(quantity)
+    check_quantity(quantity)
     ttl = seconds_of(ttl, "ttl")
     wait = seconds_of(wait, "wait")
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(keyed, owner_id=process())
 
+    # A renewed hold may belong to a dead process. One with a fixed time is meant to stay.
+    patience = EXPIRY_MARGIN + (ttl if renew else 0)
     wait_until = now() + wait
     while True:
         try:
             hold = yield from _try_reserve(core, kind, body, wait)
             break
         except InFlightError as error:
-            pause = _pause_before_retry(error, wait_until + ttl + EXPIRY_MARGIN)
+            pause = pause_before_retry(error, wait_until + patience)
         yield Pause(pause)
         wait = max(wait_until - now(), 0)
 
     if renew and not hold.confirmed:
         # The renewals must not refer to the hold: they end when it is garbage collected.
+        hold._is_renewed = True
         lease = hold._lease
         extend = functools.partial(core.renew, _EXTEND, {**_name(hold), "hold_ms": body["hold_ms"]})
         core.background.renew(lease, keep_renewed(lease, extend, _ttl))

@@ -654,6 +654,7 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
         backup: None,
         record_store: None,
         fsync: false,
+        is_test_server: true,
         ..config(args.clone())?
     };
     // Shut down quickly, so that a worker left running by one test does not delay the next test.

@@ -819,8 +819,11 @@ impl<'a> Caller<'a> {
             | Call::LockCancelWait(v1::LockCancelWaitRequest { name, session, .. }) => {
                 (Kind::Locks, name, SessionId(*session))
             }
-            Call::ReservationCancel(v1::ReservationCancelRequest { pool, id, .. }) => {
-                let hold = self.machine.object::<Hold>(self.namespace, &hold_name(pool, *id));
+            Call::ReservationCancel(v1::ReservationCancelRequest { pool, id, key, .. }) => {
+                let hold = match self.machine.hold_with_key(self.namespace, pool, key) {
+                    Some((_, hold)) => Some(hold),
+                    None => self.machine.object::<Hold>(self.namespace, &hold_name(pool, *id)),
+                };
                 (Kind::Pools, pool, hold.map_or(SessionId(0), |hold| hold.session))
             }
             _ => return Ok(()),

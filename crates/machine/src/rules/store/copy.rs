@@ -10,7 +10,7 @@ use crate::entry::record_store::StoreOp;
 use crate::rules::archive::FinishedRecord;
 use crate::rules::store::reads::scope_hash;
 use crate::rules::store::{FORMAT, encode};
-use crate::rules::work_keys::is_work_key;
+use crate::rules::work_keys::{is_work_key, pool_of_scope};
 use crate::state::Machine;
 use crate::tables::record_index::{StoreItem, position_of_slot, split_name};
 use crate::tables::schema::{NameHash, RecordFile, RecordSlot, StoreState, StoredSlot};
@@ -280,11 +280,11 @@ impl CopyPlan {
             let found = records.get(&slot.name).filter(|record| slot.matches(record));
             let (record, result) = found.map(|record| record.split()).unzip();
 
-            // Lists find rows by their scope, and never show the keys of jobs and reservations.
+            // Lists find rows by their scope. Of the work keys, they only show those of sales.
             let scope = found
                 .map(|record| split_name(record.key.name()))
                 .map(|(scope, _)| scope)
-                .filter(|scope| !is_work_key(scope));
+                .filter(|scope| !is_work_key(scope) || pool_of_scope(scope).is_some());
             let contents = RowContents {
                 namespace,
                 position: position_of_slot(&slot),

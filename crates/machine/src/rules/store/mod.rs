@@ -157,8 +157,14 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
                 names.extend(WorkKey::in_queue(queue, key).map(name_of));
             }
             Call::Reserve(v1::ReserveRequest { pool, key, .. })
-            | Call::PoolReturn(v1::PoolReturnRequest { name: pool, key, .. }) => {
+            | Call::ReservationConfirm(v1::ReservationConfirmRequest { pool, key, .. })
+            | Call::ReservationCancel(v1::ReservationCancelRequest { pool, key, .. })
+            | Call::ReservationExtend(v1::ReservationExtendRequest { pool, key, .. }) => {
                 names.extend(WorkKey::in_pool(pool, key).map(name_of));
+            }
+            Call::PoolReturn(it) => {
+                names.extend(WorkKey::in_pool(&it.name, &it.key).map(name_of));
+                names.extend(WorkKey::of_refund(it).map(name_of));
             }
             _ => {}
         },

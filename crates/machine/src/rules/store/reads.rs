@@ -110,6 +110,9 @@ impl<'a> QueryContext<'a> {
             Query::JobGet(get) => {
                 WorkKey::in_queue(&get.queue, &get.key)?.record_key(self.namespace)
             }
+            Query::ReservationGet(get) => {
+                WorkKey::in_pool(&get.pool, &get.key)?.record_key(self.namespace)
+            }
             Query::Search(search) => return Some(self.store_query_of_search(search)),
             _ => return None,
         };

@@ -16,6 +16,10 @@ coded_struct! {
         /// The revision that created the pool.
         pub created: Revision,
     }
+    since version 2 {
+        /// How long the key of a sale is kept. Zero stands for the default.
+        pub key_retention_ms: u64,
+    }
 }
 
 coded_struct! {

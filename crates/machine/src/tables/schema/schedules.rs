@@ -7,7 +7,7 @@ use tenure_wire::tenure::v1;
 use super::{Tracked, job_growth};
 use crate::entry::codec;
 use crate::entry::coded::{coded_struct, encoded};
-use crate::entry::command::JobId;
+use crate::entry::command::{JobId, TickRange};
 use crate::entry::rule_error::RuleErrorCode;
 use crate::types::*;
 
@@ -44,7 +44,28 @@ coded_struct! {
         /// succeeds.
         pub tick_failure: Option<TickFailure>,
     }
+    since version 2 {
+        /// The missed ticks that were neither run nor dismissed, oldest first.
+        pub missed: Vec<MissedRange>,
+        /// How many older ones no longer fit into that list.
+        pub missed_unlisted: u64,
+        pub missed_total: u64,
+    }
 }
+
+coded_struct! {
+    /// Missed ticks. They keep their calendar, because the schedule's may change.
+    pub struct MissedRange as "missed ticks" {
+        pub ticks: TickRange,
+        /// How many ticks of the same outage precede the range.
+        pub offset: u64,
+        pub calendar: Box<str>,
+        pub time_zone: Box<str>,
+    }
+}
+
+/// The size of a [`MissedRange`] without its texts.
+const MISSED_RANGE_BYTES: u64 = 96;
 
 coded_struct! {
     /// The newest job of a schedule that has finished, or has failed an attempt. The schedule keeps
@@ -78,7 +99,11 @@ impl Schedule {
 
 impl Tracked for Schedule {
     fn bytes(&self) -> u64 {
+        let range_bytes = |range: &MissedRange| {
+            MISSED_RANGE_BYTES + (range.calendar.len() + range.time_zone.len()) as u64
+        };
         plan_bytes(&self.plan)
+            + self.missed.iter().map(range_bytes).sum::<u64>()
             + self.tick_failure.as_ref().map_or(0, |tick_failure| tick_failure.reason.len() as u64)
     }
 

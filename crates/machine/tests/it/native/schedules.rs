@@ -26,6 +26,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             at: line.number("at"),
             run: !line.has("begin"),
             next: line.number("next"),
+            ..Default::default()
         })),
         _ => return None,
     })

@@ -1,0 +1,193 @@
+"""Reservations as the guide and the README show them, with processes that die in the middle."""
+
+import asyncio
+import gc
+import re
+import signal
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from pages import JOBS, README, RESERVATIONS, ROOT, example, run_example
+
+pytestmark = pytest.mark.usefixtures("tenure_server")
+
+# A provider with idempotency keys, whose ledger is a file. `die` names the moment of the kill.
+SHOP = """
+import os, sys, tenure
+from datetime import timedelta
+from types import SimpleNamespace
+
+ledger, die, call = sys.argv[1:]
+
+class CardError(Exception):
+    pass
+
+def reach(moment):
+    if die == moment:
+        os.kill(os.getpid(), 9)
+
+def book(seats, key):
+    reach("before")
+    with open(ledger, "a+") as lines:
+        lines.seek(0)
+        if key not in lines.read():
+            print(seats, key, file=lines)
+    reach("after")
+
+def pay(order, *rest):
+    if order.startswith("poor"):
+        raise CardError
+    book(rest[0] if len(rest) == 2 else 1, rest[-1])
+
+def pay_back(cart, seats, credit_note):
+    book(-seats, credit_note)
+"""
+
+
+@pytest.fixture
+def shop(tmp_path):
+    """Makes each call in a new process. Returns its result, or `killed`."""
+    ledger = tmp_path / "ledger"
+    ledger.touch()
+    code = [example(RESERVATIONS, "def buy"), example(RESERVATIONS, "def check_out")]
+    code.append(example(RESERVATIONS, "def refund"))
+    script = "\n".join([SHOP, *code, 'result = eval(call); reach("end"); print(result)'])
+
+    def run(call, die="never"):
+        command = [sys.executable, "-c", script, ledger, die, call]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert ended.returncode in (0, -signal.SIGKILL), ended.stderr
+        return ended.stdout.strip() or "killed"
+
+    def paid_seats():
+        return sum(int(line.split()[0]) for line in Path(ledger).read_text().splitlines())
+
+    return SimpleNamespace(run=run, paid_seats=paid_seats)
+
+
+@pytest.mark.parametrize("die", ["before", "after", "end"])
+def test_the_last_seat_is_sold_and_charged_once_through_a_kill(shop, die):
+    tenure.pool("concert").create(1)
+
+    assert shop.run("buy('ada')", die) == "killed"
+
+    assert [shop.run("buy('bob')"), shop.run("buy('ada')")] == ["sold out", "paid"]
+    assert shop.paid_seats() == 1
+
+
+def test_a_repeat_after_a_decline_and_a_kill_reports_the_decline(shop):
+    tenure.pool("concert").create(1)
+
+    shop.run("buy('poor')", die="end")
+
+    assert [shop.run("buy('poor')"), shop.run("buy('bob')")] == ["declined", "paid"]
+
+
+def test_the_line_of_the_readme_keeps_a_paid_seat_through_a_kill(shop):
+    tenure.pool("concert").create(1)
+    [line] = re.findall(r"to sell the last seat once \| `(.*?)`", (ROOT / README).read_text())
+    sell = f"(order := SimpleNamespace(id='%s')) and {line} and not pay(order.id, order.id)"
+
+    shop.run(sell % "ada", die="after")
+
+    assert [shop.run(sell % "bob"), shop.run(sell % "ada")] == ["False", "True"]
+    assert shop.paid_seats() == 1
+
+
+@pytest.mark.parametrize("die", ["before", "after"])
+def test_seats_and_charges_of_a_cart_match_after_kills(shop, die):
+    shop.run("add_to_cart('ada', 4)", die="end")
+    shop.run("add_to_cart('ada', 4)")
+
+    for call in "check_out('ada', 4)", "refund('ada', 1, 'credit-1')":
+        shop.run(call, die)
+        shop.run(call)
+
+    [sale] = tenure.pool("concert").sales().listed
+    assert (sale.key, sale.quantity, sale.returned) == ("ada", 4, 1)
+    assert shop.paid_seats() == 200 - tenure.pool("concert").available() == 3
+    assert sale.remaining > timedelta(days=399).total_seconds()
+
+
+def test_a_checkout_reports_a_missing_cart_and_an_earlier_decline(shop):
+    shop.run("add_to_cart('poor', 2)")
+    shop.run("check_out('poor', 2)", die="end")
+
+    assert shop.run("check_out('poor', 2)") == "declined"
+    assert shop.run("check_out('nobody', 2)") == "expired"
+
+
+def test_a_repeat_does_not_wait_for_a_cart_to_expire(monkeypatch):
+    monkeypatch.setattr("tenure._primitives.reservations.EXPIRY_MARGIN", 0.2)
+    tenure.pool("concert").create(9)
+    tenure.reserve("concert", key="ada", ttl=86_400, renew=False)
+
+    with pytest.raises(tenure.InFlightError):
+        tenure.reserve("concert", key="ada", ttl=86_400, renew=False)
+
+
+def test_a_block_without_a_decision_keeps_its_units_and_names_both_calls():
+    tenure.pool("concert").create(2)
+
+    async def forget():
+        async with tenure.AsyncClient() as client, await client.reserve("concert", key="bob"):
+            pass
+
+    both_calls = r"confirm\(\) or cancel\(\)"
+    with pytest.raises(tenure.InvalidError, match=both_calls), tenure.reserve("concert", key="ada"):
+        pass
+    with pytest.raises(tenure.InvalidError, match=both_calls):
+        asyncio.run(forget())
+
+    assert [sale.key for sale in tenure.pool("concert").sales().listed] == ["ada", "bob"]
+
+
+def test_a_block_that_cancels_or_fails_frees_its_units():
+    tenure.pool("concert").create(1)
+
+    with tenure.reserve("concert") as seat:
+        seat.cancel()
+    with pytest.raises(KeyError), tenure.reserve("concert"):
+        raise KeyError
+
+    assert tenure.pool("concert").available() == 1
+
+
+def test_a_dropped_hold_is_logged_unless_it_is_a_cart(caplog):
+    tenure.pool("concert").create(2)
+
+    tenure.reserve("concert", key="cart", renew=False)
+    tenure.reserve("concert", key="forgotten")
+    gc.collect()
+
+    assert caplog.text.count("without confirm() or cancel()") == 1
+
+
+def test_the_guide_runs_each_missed_tick():
+    ticks = [datetime(2027, 1, day, 3, tzinfo=UTC) for day in (1, 2)]
+    nightly = Mock()
+    nightly.get = lambda: Mock(missed=[tenure.MissedTicks(it, it, 1) for it in ticks])
+    nightly.run = lambda at: ticks.remove(at)
+
+    run_example(JOBS, "missed[0].first", tenure=Mock(schedule=lambda name: nightly))
+
+    assert ticks == []
+
+
+def test_the_test_server_fires_any_date():
+    nightly = tenure.schedule("nightly")
+    nightly.put("0 3 * * *", "reports")
+    christmas = datetime(2999, 12, 24, tzinfo=UTC)
+    seen = []
+
+    nightly.run(at=christmas)
+    worker = tenure.worker("reports", lambda job: (seen.append(job.scheduled_at), worker.stop()))
+    worker.run()
+
+    assert seen == [christmas]

@@ -1,0 +1,365 @@
+//! Sales: reservations with a key whose units are confirmed.
+//!
+//! A sale is the record that its key leaves (see `work_keys.rs`), so it lasts as long as the key is
+//! kept. During that time, a repeat learns that the key is sold, and its units can be returned.
+//!
+//! # Refunds
+//!
+//! A refund returns a part of a sale. The sale counts its returned units, so all refunds together
+//! never exceed it. Each refund also leaves a record under its own id, so that a repeat returns
+//! nothing. That record outlives the sale's.
+//!
+//! # Limits
+//!
+//! Rules only know a sale's quantity if it fits into 32 bits. A larger sale returns as a whole.
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::rules::reads::{QueryContext, Read};
+use crate::rules::record_list::{RecordList, invalid_page_token};
+use crate::rules::reservations::check_pool;
+use crate::rules::work_keys::{
+    KEY_RETENTION_DEFAULT_MS, WorkEnd, check_key, effect_key_of_work, pool_of_scope, scope_of_pool,
+};
+use crate::tables::record_index::split_name;
+use crate::tables::schema::{Hold, IdempotencyRecord, Pool, RecordState, WorkKey};
+use crate::types::*;
+
+// The values of `WorkEnd::state`. A value above `RETURNED` says that this many more than `RETURNED`
+// units were refunded, but not all.
+const CONFIRMED: u32 = 1;
+pub(super) const RETURNED: u32 = 2;
+
+/// A sale, as its record has it.
+struct Sale {
+    end: WorkEnd,
+    changed_at: LogTime,
+    /// When the key is forgotten.
+    until: LogTime,
+}
+
+impl Sale {
+    /// `None` if the record has expired, or is from a deleted pool with the same name.
+    fn of(record: &IdempotencyRecord, created: Revision, now: LogTime) -> Option<Self> {
+        let RecordState::Done(done) = &record.state else { return None };
+        let index = done.stored_result().status;
+        let end = WorkEnd { revision: record.attempt, index, state: record.number };
+        let is_live = record.attempt >= created && record.state_at(now).is_some();
+        is_live.then(|| Self {
+            end,
+            changed_at: done.at,
+            until: now.plus(record.remaining_ms(now)),
+        })
+    }
+
+    /// The number of units that were sold. Zero if it is too large to be known.
+    fn quantity(&self) -> u64 {
+        self.end.index.into()
+    }
+
+    fn returned(&self) -> u64 {
+        if self.end.state == RETURNED { self.quantity() } else { refunded(self.end) }
+    }
+}
+
+/// The units that partial refunds have returned.
+fn refunded(end: WorkEnd) -> u64 {
+    end.state.saturating_sub(RETURNED).into()
+}
+
+pub(super) fn no_hold(pool: &str, key: &str) -> RuleError {
+    let reason =
+        format!("`{pool}` has no hold with the key `{key}`: it may have expired or been cancelled");
+    RuleError::new(RuleErrorCode::NotFound, reason).fact("name", key).fact("state", "none")
+}
+
+fn no_sale(it: &v1::PoolReturnRequest, pool: Pool) -> RuleError {
+    let reason = format!(
+        "there is no sale with this key: it was never confirmed, or is older than its retention. \
+         The pool `{}` keeps keys for {}",
+        it.name,
+        duration_in_words(pool.retention_ms())
+    );
+    RuleError::new(RuleErrorCode::NotFound, format!("`{}`: {reason}", it.key)).fact("name", &it.key)
+}
+
+fn reword_mismatch(error: RuleError, reason: String) -> RuleError {
+    match error.code {
+        RuleErrorCode::Mismatch => RuleError { reason: reason.into(), ..error },
+        _ => error,
+    }
+}
+
+/// A duration in the largest unit that divides it.
+fn duration_in_words(ms: u64) -> String {
+    let units = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1_000)];
+    let mut units = units.into_iter();
+    let (unit, length) =
+        units.find(|(_, length)| ms.is_multiple_of(*length)).unwrap_or(("millisecond", 1));
+    format!("{} {unit}{}", ms / length, if ms == length { "" } else { "s" })
+}
+
+// ---- Changes ----
+
+impl Commit<'_> {
+    /// Remembers that a key has its units, so that a repeat takes no more.
+    pub(super) fn confirm_key(&mut self, key: &WorkKey, token: Revision, quantity: u64) {
+        let end =
+            WorkEnd { revision: token, index: quantity.try_into().unwrap_or(0), state: CONFIRMED };
+        self.end_work(self.txn.namespace, key, end, 0);
+    }
+
+    /// Whether the key of a confirmation is already sold. Refuses another quantity than that of
+    /// its hold or its sale, and a sale that was returned.
+    pub(super) fn is_sold(
+        &self,
+        confirm: &v1::ReservationConfirmRequest,
+        pool: Pool,
+    ) -> Result<bool, RuleError> {
+        let v1::ReservationConfirmRequest { pool: name, key, quantity, .. } = confirm;
+        let namespace = self.txn.namespace;
+        let Some(work_key) = WorkKey::of_sale(name, key, *quantity, pool.retention_ms()) else {
+            return Ok(false);
+        };
+
+        let explain = |error| {
+            reword_mismatch(error, format!("the quantity of `{key}` in `{name}` is not {quantity}"))
+        };
+
+        // An open hold needs no record store, so a paid order can always be confirmed.
+        if self.m.open_work(namespace, &work_key).map_err(explain)?.is_some() {
+            return Ok(false);
+        }
+        match self.ended_work(namespace, &work_key, pool.created).map_err(explain)? {
+            Some((WorkEnd { state: RETURNED, .. }, _)) => {
+                let reason = format!("the units of `{key}` were returned to `{name}`");
+                Err(pool.refuse(RuleErrorCode::Conflict, name, reason).fact("state", "returned"))
+            }
+            sale => Ok(sale.is_some()),
+        }
+    }
+
+    /// Refuses a key that still has sold units.
+    pub(super) fn check_unsold(&self, name: &str, key: &str, pool: Pool) -> Result<(), RuleError> {
+        let is_held = self.m.hold_with_key(self.txn.namespace, name, key).is_some();
+        if is_held || self.sale(name, key, pool)?.is_none_or(|sale| sale.end.state == RETURNED) {
+            return Ok(());
+        }
+        let reason =
+            format!("`{key}` of `{name}` is already confirmed: only a return frees its units");
+        Err(RuleError::new(RuleErrorCode::Fenced, reason)
+            .fact("name", name)
+            .fact("state", "confirmed"))
+    }
+
+    /// Records that a sale, or a part of it, returns. The result is the number of units to free,
+    /// which is zero for a repeat.
+    pub(super) fn return_sale(
+        &mut self,
+        it: &v1::PoolReturnRequest,
+        pool: Pool,
+    ) -> Result<u64, RuleError> {
+        if let Some(refund_key) = WorkKey::of_refund(it) {
+            return self.refund(it, pool, refund_key);
+        }
+
+        let namespace = self.txn.namespace;
+        let work_key = WorkKey::of_sale(&it.name, &it.key, it.quantity, KEY_RETENTION_DEFAULT_MS)
+            .expect("a sale has a key");
+        let sale = self.ended_work(namespace, &work_key, pool.created).map_err(|error| {
+            let reason = "has another quantity: to return a part, give the refund an id";
+            reword_mismatch(error, format!("the sale `{}` {reason}", it.key))
+        })?;
+
+        let (end, _) = sale.ok_or_else(|| no_sale(it, pool))?;
+        if end.state == RETURNED {
+            return Ok(0);
+        }
+        self.end_work(namespace, &work_key, WorkEnd { state: RETURNED, ..end }, 0);
+        Ok(it.quantity - refunded(end))
+    }
+
+    fn refund(
+        &mut self,
+        it: &v1::PoolReturnRequest,
+        pool: Pool,
+        refund_key: WorkKey,
+    ) -> Result<u64, RuleError> {
+        let namespace = self.txn.namespace;
+        let sale = self.sale(&it.name, &it.key, pool)?;
+
+        // The refunds of an earlier sale with the same key do not count.
+        let since = sale.as_ref().map_or(pool.created, |sale| sale.end.revision);
+        if self.ended_work(namespace, &refund_key, since)?.is_some() {
+            return Ok(0);
+        }
+
+        let sale = sale.ok_or_else(|| no_sale(it, pool))?;
+        let is_known = (1..u32::MAX).contains(&sale.end.index);
+        ensure(is_known, "refund", "a sale of this size can only return as a whole")?;
+        let left = sale.quantity() - sale.returned();
+        if it.quantity > left {
+            let reason = format!(
+                "only {left} of the {} units of `{}` are left to return",
+                sale.quantity(),
+                it.key
+            );
+            return Err(pool.refuse(RuleErrorCode::Conflict, &it.name, reason).fact("left", left));
+        }
+
+        // The sale keeps the rest of its retention.
+        let state = match it.quantity {
+            all if all == left => RETURNED,
+            part => RETURNED + (sale.returned() + part) as u32,
+        };
+        let sale_key =
+            WorkKey::of_sale(&it.name, &it.key, sale.quantity(), 0).expect("a sale has a key");
+        self.end_work(namespace, &sale_key, WorkEnd { state, ..sale.end }, 0);
+
+        let end = WorkEnd { revision: sale.end.revision, index: 0, state: RETURNED };
+        self.end_work(namespace, &refund_key, end, sale.until.0 - self.m.stamp.0);
+        Ok(it.quantity)
+    }
+
+    /// The sale with this key, whatever its quantity.
+    fn sale(&self, name: &str, key: &str, pool: Pool) -> Result<Option<Sale>, RuleError> {
+        let Some(work_key) = WorkKey::in_pool(name, key) else { return Ok(None) };
+        let record = self.record(&work_key.record_key(self.txn.namespace))?;
+        Ok(record.and_then(|record| Sale::of(&record, pool.created, self.m.stamp)))
+    }
+}
+
+// ---- Reads ----
+
+impl Read for v1::ReservationGetRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ReservationGetReply, RuleError> {
+        check_pool("pool", &self.pool)?;
+        check_key(&self.key, None)?;
+        let work_key = WorkKey::in_pool(&self.pool, &self.key)
+            .ok_or_else(|| RuleError::invalid("key", "specify the key of the reservation"))?;
+        let pool = view.get::<Pool>("pool", &self.pool)?;
+
+        let key = work_key.record_key(view.namespace);
+        let reservation = match view.machine.hold_with_key(view.namespace, &self.pool, &self.key) {
+            Some((_, hold)) => {
+                (hold.until > view.now()).then(|| view.hold_message(key.name(), hold))
+            }
+            None => {
+                let record = view.machine.record(&key, &view.lookups(&key))?;
+                record.and_then(|record| view.sale_message(key.name(), &record, pool.created))
+            }
+        };
+        let reservation = reservation.ok_or_else(|| no_hold(&self.pool, &self.key))?;
+        Ok(v1::ReservationGetReply { header: None, reservation: Some(reservation) })
+    }
+}
+
+/// The member adds the sales from files, and then calls [`finish_sales_page`].
+impl Read for v1::PoolSalesRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::PoolSalesReply, RuleError> {
+        check_pool("name", &self.name)?;
+        let pool = view.get::<Pool>("pool", &self.name)?;
+
+        // A page token begins with the units that the earlier pages have not listed.
+        let (unlisted, after) = match self.after.split_once(':') {
+            Some((units, after)) => (units.parse().map_err(|_| invalid_page_token())?, after),
+            None => (pool.confirmed, &*self.after),
+        };
+        Ok(v1::PoolSalesReply { unlisted, ..view.list_records(self, after)? })
+    }
+}
+
+/// Takes the sales of a complete page out of its total, and passes the rest on to the next page.
+pub fn finish_sales_page(page: &mut v1::PoolSalesReply) {
+    let listed = page.sales.iter().map(|sale| sale.quantity - sale.returned).sum();
+    page.unlisted = page.unlisted.saturating_sub(listed);
+    if !page.next.is_empty() {
+        page.next = format!("{}:{}", page.unlisted, page.next);
+    }
+}
+
+impl RecordList for v1::PoolSalesRequest {
+    type Item = v1::KeyedReservation;
+
+    const IS_OF_WORK_KEYS: bool = true;
+
+    fn names(&self) -> Option<(String, &str)> {
+        Some((scope_of_pool(&self.name), ""))
+    }
+
+    fn page_limit(&self) -> Option<u32> {
+        self.limit
+    }
+
+    fn wants_finished(&self) -> bool {
+        true
+    }
+
+    fn item(
+        &self,
+        view: &QueryContext<'_>,
+        name: &[u8],
+        record: &IdempotencyRecord,
+    ) -> Option<Self::Item> {
+        let pool = view.machine.object::<Pool>(view.namespace, self.name.as_bytes())?;
+        view.sale_message(name, record, pool.created)
+    }
+
+    fn parts(page: &Self::Reply) -> (&[Self::Item], &str) {
+        (&page.sales, &page.next)
+    }
+
+    fn parts_mut(page: &mut Self::Reply) -> (&mut Vec<Self::Item>, &mut String) {
+        (&mut page.sales, &mut page.next)
+    }
+}
+
+impl QueryContext<'_> {
+    /// The message of a hold. `name` is that of the record that the hold would leave.
+    pub(super) fn hold_message(&self, name: &[u8], hold: &Hold) -> v1::KeyedReservation {
+        v1::KeyedReservation {
+            state: hold.state.as_str_name().to_lowercase(),
+            token: hold.token.0,
+            quantity: hold.quantity,
+            ..self.reservation_message(name, hold.since, hold.until)
+        }
+    }
+
+    /// The message of a sale, unless it has expired or is older than `created`.
+    pub(super) fn sale_message(
+        &self,
+        name: &[u8],
+        record: &IdempotencyRecord,
+        created: Revision,
+    ) -> Option<v1::KeyedReservation> {
+        let sale = Sale::of(record, created, self.machine.stamp)?;
+        Some(v1::KeyedReservation {
+            state: if sale.end.state == RETURNED { "returned" } else { "confirmed" }.to_owned(),
+            token: sale.end.revision.0,
+            quantity: sale.quantity(),
+            returned: sale.returned(),
+            ..self.reservation_message(name, sale.changed_at, sale.until)
+        })
+    }
+
+    /// The fields that holds and sales share.
+    fn reservation_message(
+        &self,
+        name: &[u8],
+        since: LogTime,
+        until: LogTime,
+    ) -> v1::KeyedReservation {
+        let (scope, bare_key) = split_name(name);
+        let now = self.now().0;
+        v1::KeyedReservation {
+            pool: text(pool_of_scope(scope).unwrap_or_default()),
+            key: text(bare_key),
+            effect_key: effect_key_of_work(self.machine, self.namespace, name),
+            since_ms: now.saturating_sub(since.0),
+            remaining_ms: until.0.saturating_sub(now),
+            ..Default::default()
+        }
+    }
+}
