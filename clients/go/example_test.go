@@ -159,14 +159,15 @@ func ExamplePool_Take() {
 	fmt.Println(desks.Take(ctx, "order-1", 2)) // a repeat
 	fmt.Println(desks.Take(ctx, "order-2", 1)) // sold out
 	fmt.Println(desks.GiveBack(ctx, "order-1", 2), desks.GiveBack(ctx, "order-1", 2))
-	fmt.Println(desks.Take(ctx, "order-1", 2)) // a late repeat
+	_, err := desks.Take(ctx, "order-1", 2) // a late repeat
+	fmt.Println(errors.Is(err, tenure.ErrConflict))
 	fmt.Println(desks.Available(ctx))
 	// Output:
 	// true <nil>
 	// true <nil>
 	// false <nil>
 	// <nil> <nil>
-	// false <nil>
+	// true
 	// 2 <nil>
 }
 

@@ -29,8 +29,9 @@ type ScheduleInfo struct {
 
 // MissedTicks is a range of consecutive ticks that have not run.
 type MissedTicks struct {
-	First, Last time.Time
-	Count       int
+	First time.Time // the first of the ticks
+	Last  time.Time // the last of the ticks
+	Count int       // the number of ticks
 }
 
 type scheduleOption Fields

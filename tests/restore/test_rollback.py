@@ -46,6 +46,7 @@ def test_a_running_backup_holds_work_back_until_the_hinted_restore(cluster):
     assert find(r"--chain (\S+)", refusal(*first.restore_command())) == lost
     tenure(*hinted(alarm, "restore", DIR=first.data, NAME=first.name))
     cluster.start().assert_paid("lost")
+    first.resume()
     cluster.backup.await_stored(first)
     assert_serves(first)
 

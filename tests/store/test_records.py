@@ -334,3 +334,21 @@ def test_citus_distributes_the_records(store, request):
     request.getfixturevalue("production")
     column = "SELECT column_to_column_name(logicalrelid, partkey) FROM pg_dist_partition"
     assert store.sql(f"{column} WHERE logicalrelid = 'tenure_records'::regclass") == "bucket"
+
+
+def test_a_sale_in_the_store_is_confirmed_listed_and_refunded_once(store):
+    with Member(*store_flags(store.url)) as member:
+        member.call("pools:create", name="seats", capacity=9)
+        for key in "ada", "bob":
+            member.call("reservations:reserve", pool="seats", quantity=4, key=key, confirm=True)
+        refund = {"name": "seats", "quantity": 1, "key": "ada", "refund": "credit-1"}
+        for _ in range(2):
+            member.evict()
+            assert member.call("pools:return", **refund)["pool"]["confirmed"] == "7"
+
+        assert member.call("reservations:confirm", pool="seats", quantity=4, key="bob")["state"] == "CONFIRMED"
+        assert member.call("reservations:get", pool="seats", key="ada")["reservation"]["returned"] == "1"
+        assert member.decide("reservations:cancel", pool="seats", key="bob")["code"] == "FENCED"
+        pages = list(member.pages("pools:sales", name="seats"))
+        sales = sorted((sale["key"], sale["returned"]) for page in pages for sale in page["sales"])
+        assert (sales, pages[-1]["unlisted"]) == ([("ada", "1"), ("bob", "0")], "0")

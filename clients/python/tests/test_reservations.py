@@ -8,7 +8,6 @@ import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -50,29 +49,33 @@ def pay_back(cart, seats, credit_note):
 """
 
 
-@pytest.fixture
-def shop(tmp_path):
-    """Makes each call in a new process. Returns its result, or `killed`."""
-    ledger = tmp_path / "ledger"
-    ledger.touch()
-    code = [example(RESERVATIONS, "def buy"), example(RESERVATIONS, "def check_out")]
-    code.append(example(RESERVATIONS, "def refund"))
-    script = "\n".join([SHOP, *code, 'result = eval(call); reach("end"); print(result)'])
+class Shop:
+    def __init__(self, ledger: Path) -> None:
+        self.ledger = ledger
+        ledger.touch()
 
-    def run(call, die="never"):
-        command = [sys.executable, "-c", script, ledger, die, call]
+    def run(self, call: str, die: str = "never") -> str:
+        """Makes a call in a new process. Returns its result, or `killed`."""
+        buy = example(RESERVATIONS, "def buy")
+        cart = example(RESERVATIONS, "def check_out") + example(RESERVATIONS, "def refund")
+        script = "\n".join([SHOP, buy, cart, 'result = eval(call); reach("end"); print(result)'])
+
+        command = [sys.executable, "-c", script, str(self.ledger), die, call]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
         assert ended.returncode in (0, -signal.SIGKILL), ended.stderr
         return ended.stdout.strip() or "killed"
 
-    def paid_seats():
-        return sum(int(line.split()[0]) for line in Path(ledger).read_text().splitlines())
+    def paid_seats(self) -> int:
+        return sum(int(line.split()[0]) for line in self.ledger.read_text().splitlines())
 
-    return SimpleNamespace(run=run, paid_seats=paid_seats)
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Shop:
+    return Shop(tmp_path / "ledger")
 
 
 @pytest.mark.parametrize("die", ["before", "after", "end"])
-def test_the_last_seat_is_sold_and_charged_once_through_a_kill(shop, die):
+def test_the_last_seat_is_sold_and_charged_once_through_a_kill(shop: Shop, die: str) -> None:
     tenure.pool("concert").create(1)
 
     assert shop.run("buy('ada')", die) == "killed"
@@ -81,7 +84,7 @@ def test_the_last_seat_is_sold_and_charged_once_through_a_kill(shop, die):
     assert shop.paid_seats() == 1
 
 
-def test_a_repeat_after_a_decline_and_a_kill_reports_the_decline(shop):
+def test_a_repeat_after_a_decline_and_a_kill_reports_the_decline(shop: Shop) -> None:
     tenure.pool("concert").create(1)
 
     shop.run("buy('poor')", die="end")
@@ -89,7 +92,7 @@ def test_a_repeat_after_a_decline_and_a_kill_reports_the_decline(shop):
     assert [shop.run("buy('poor')"), shop.run("buy('bob')")] == ["declined", "paid"]
 
 
-def test_the_line_of_the_readme_keeps_a_paid_seat_through_a_kill(shop):
+def test_the_line_of_the_readme_keeps_a_paid_seat_through_a_kill(shop: Shop) -> None:
     tenure.pool("concert").create(1)
     [line] = re.findall(r"to sell the last seat once \| `(.*?)`", (ROOT / README).read_text())
     sell = f"(order := SimpleNamespace(id='%s')) and {line} and not pay(order.id, order.id)"
@@ -101,7 +104,7 @@ def test_the_line_of_the_readme_keeps_a_paid_seat_through_a_kill(shop):
 
 
 @pytest.mark.parametrize("die", ["before", "after"])
-def test_seats_and_charges_of_a_cart_match_after_kills(shop, die):
+def test_seats_and_charges_of_a_cart_match_after_kills(shop: Shop, die: str) -> None:
     shop.run("add_to_cart('ada', 4)", die="end")
     shop.run("add_to_cart('ada', 4)")
 
@@ -115,7 +118,7 @@ def test_seats_and_charges_of_a_cart_match_after_kills(shop, die):
     assert sale.remaining > timedelta(days=399).total_seconds()
 
 
-def test_a_checkout_reports_a_missing_cart_and_an_earlier_decline(shop):
+def test_a_checkout_reports_a_missing_cart_and_an_earlier_decline(shop: Shop) -> None:
     shop.run("add_to_cart('poor', 2)")
     shop.run("check_out('poor', 2)", die="end")
 
@@ -123,7 +126,7 @@ def test_a_checkout_reports_a_missing_cart_and_an_earlier_decline(shop):
     assert shop.run("check_out('nobody', 2)") == "expired"
 
 
-def test_a_repeat_does_not_wait_for_a_cart_to_expire(monkeypatch):
+def test_a_repeat_does_not_wait_for_a_cart_to_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure._primitives.reservations.EXPIRY_MARGIN", 0.2)
     tenure.pool("concert").create(9)
     tenure.reserve("concert", key="ada", ttl=86_400, renew=False)
@@ -132,10 +135,10 @@ def test_a_repeat_does_not_wait_for_a_cart_to_expire(monkeypatch):
         tenure.reserve("concert", key="ada", ttl=86_400, renew=False)
 
 
-def test_a_block_without_a_decision_keeps_its_units_and_names_both_calls():
+def test_a_block_without_a_decision_keeps_its_units_and_names_both_calls() -> None:
     tenure.pool("concert").create(2)
 
-    async def forget():
+    async def forget() -> None:
         async with tenure.AsyncClient() as client, await client.reserve("concert", key="bob"):
             pass
 
@@ -148,7 +151,7 @@ def test_a_block_without_a_decision_keeps_its_units_and_names_both_calls():
     assert [sale.key for sale in tenure.pool("concert").sales().listed] == ["ada", "bob"]
 
 
-def test_a_block_that_cancels_or_fails_frees_its_units():
+def test_a_block_that_cancels_or_fails_frees_its_units() -> None:
     tenure.pool("concert").create(1)
 
     with tenure.reserve("concert") as seat:
@@ -159,7 +162,7 @@ def test_a_block_that_cancels_or_fails_frees_its_units():
     assert tenure.pool("concert").available() == 1
 
 
-def test_a_dropped_hold_is_logged_unless_it_is_a_cart(caplog):
+def test_a_dropped_hold_is_logged_unless_it_is_a_cart(caplog: pytest.LogCaptureFixture) -> None:
     tenure.pool("concert").create(2)
 
     tenure.reserve("concert", key="cart", renew=False)
@@ -169,7 +172,7 @@ def test_a_dropped_hold_is_logged_unless_it_is_a_cart(caplog):
     assert caplog.text.count("without confirm() or cancel()") == 1
 
 
-def test_the_guide_runs_each_missed_tick():
+def test_the_guide_runs_each_missed_tick() -> None:
     ticks = [datetime(2027, 1, day, 3, tzinfo=UTC) for day in (1, 2)]
     nightly = Mock()
     nightly.get = lambda: Mock(missed=[tenure.MissedTicks(it, it, 1) for it in ticks])
@@ -180,14 +183,18 @@ def test_the_guide_runs_each_missed_tick():
     assert ticks == []
 
 
-def test_the_test_server_fires_any_date():
+def test_the_test_server_fires_any_date() -> None:
     nightly = tenure.schedule("nightly")
     nightly.put("0 3 * * *", "reports")
     christmas = datetime(2999, 12, 24, tzinfo=UTC)
     seen = []
 
+    def report(job: tenure.Job) -> None:
+        seen.append(job.scheduled_at)
+        worker.stop()
+
     nightly.run(at=christmas)
-    worker = tenure.worker("reports", lambda job: (seen.append(job.scheduled_at), worker.stop()))
+    worker = tenure.worker("reports", report)
     worker.run()
 
     assert seen == [christmas]

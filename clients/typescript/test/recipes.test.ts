@@ -261,7 +261,7 @@ describe("recipes", { concurrency: true }, () => {
     assert.equal(await decided.result({ wait: Infinity }), "paid");
     assert.equal(await buy("declined"), "declined");
     await stock.giveBack("declined");
-    assert.equal(await stock.take("declined"), false);
+    await assert.rejects(stock.take("declined"), { name: "ConflictError" });
     assert.deepEqual([await buy("1"), await stock.take("1"), await buy("2")], ["paid", true, "sold out"]);
     const mails = await client.change<any>("queues:receive", { queues: ["mails"] });
     assert.deepEqual([mails.jobs[0].key, mails.jobs[0].payload], ["receipt-1", "1"]);

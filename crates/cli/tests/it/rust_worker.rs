@@ -328,3 +328,17 @@ async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_jo
     assert_eq!(value(process, "tenure.job.key"), "ada");
     assert_eq!([&snoozed_step.status, &snoozed_job.status], [&Status::Unset; 2]);
 }
+
+#[tokio::test]
+async fn only_a_hold_that_is_dropped_without_a_decision_is_logged() {
+    let (server, log) = (TestServer::start().await, Log::capture());
+    let client = server.client();
+    client.pool("seats").create(9).await.unwrap();
+
+    client.reserve("seats", 1).await.unwrap().confirm().await.unwrap();
+    client.reserve("seats", 1).await.unwrap().cancel().await.unwrap();
+    client.reserve("seats", 1).key("cart").renew(false).await.unwrap().forget();
+    drop(client.reserve("seats", 1).await.unwrap());
+
+    assert_eq!(log.count("was dropped without `confirm`"), 1);
+}

@@ -15,7 +15,7 @@
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::command::{JobId, ServerInput, TickPosition, TickRange};
+use crate::entry::command::{ServerInput, TickPosition, TickRange};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
@@ -66,12 +66,11 @@ impl Commit<'_> {
             schedule.take_past_tick(name, at, position, force)?;
         }
 
-        // A job that merges into another one never runs for this tick, which must then stay missed.
-        let work_key = WorkKey::of_tick(name, at).expect("a time is not empty");
-        let own_job = self.m.open_work(key.namespace(), &work_key)?.map(JobId::of_key);
         let job = job_of(&schedule.plan, name, at);
-        let job = self.enqueue_job(&schedule.plan.queue, &job, Some(work_key))?;
-        if job.duplicate && own_job.is_none() {
+        let job = self.enqueue_job(&schedule.plan.queue, &job, WorkKey::of_tick(name, at))?;
+
+        // A job that merges into another one never runs for this tick, which must then stay missed.
+        if job.duplicate {
             let reason = format!(
                 "the jobs of schedule `{name}` must not overlap: try again when job {} has ended",
                 job.id
@@ -79,10 +78,7 @@ impl Commit<'_> {
             return Err(RuleError::conflict(name, reason).fact("state", "overlapping"));
         }
 
-        if !job.duplicate {
-            schedule = schedule.with_job(&job, self.m.wall);
-        }
-        self.put_object(&key, schedule);
+        self.put_object(&key, schedule.with_job(&job, self.m.wall));
         Ok(job)
     }
 

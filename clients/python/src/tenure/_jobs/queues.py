@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -290,7 +291,7 @@ class ScheduleInfo:
     """`ok`, `paused`, `refused`, `late`, `failing`, `missed`, `waiting` or `overlapping`."""
     next: list[datetime]
     """The next five ticks. Empty while the schedule is paused."""
-    missed: list[MissedTicks]
+    missed: list[MissedTicks] = dataclasses.field(default_factory=list)
     """The missed ticks that were neither run nor dismissed, oldest first."""
 
 
