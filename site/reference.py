@@ -246,7 +246,7 @@ EXAMPLES = {
         "Enqueue a job every night at 03:00, Berlin time.",
         'schedules:put {"name": "backup", "calendar": "0 3 * * *", "time_zone": "Europe/Berlin", "queue": "nightly"}',
     ],
-    "Sequences": ["Take a block of 100 invoice numbers.", 'sequences:next {"name": "invoices", "block": 100}'],
+    "Sequences": ["Take a block of 100 order ids.", 'sequences:next {"name": "order-ids", "block": 100}'],
     "Services": [
         "Register an instance that must send a heartbeat every minute, and look it up.",
         'services:register {"service": "web", "instance": "web-1", "address": "10.0.0.5", "port": 8080, '

@@ -28,8 +28,9 @@ def copy(source, root, path):
 def add_libraries(root, *programs):
     # `ldd` fails for a static program, which needs no libraries.
     listing = subprocess.run(["ldd", *programs], capture_output=True, text=True).stdout
-    for library in set(re.findall(r"(/\S+) \(0x", listing)):
-        copy(library, root, library)
+    for is_searched, library in set(re.findall(r"(=> )?(/\S+) \(0x", listing)):
+        # The image has no cache of the loader, so only the default directories are searched.
+        copy(library, root, f"/lib/{pathlib.Path(library).name}" if is_searched else library)
 
 
 def pause(root):

@@ -74,6 +74,16 @@ def test_an_empty_cluster_in_place_of_the_followed_one_waits_for_a_restore(lone,
     backup.await_stored(lone)
 
 
+def test_a_second_empty_cluster_waits_too(lone, backup):
+    backup.await_log("is verified")
+    start_empty(lone).await_alarm("BACKUP_FAILED", "belongs to cluster")
+
+    lone.destroy()
+    lone.start().await_alarm("ROLLED_BACK", "has started empty")
+
+    assert not lone.begin("old")
+
+
 def test_starting_afresh_keeps_the_old_backup(lone, backup):
     backup.await_log("is verified")
     alarm = start_empty(lone).await_alarm("ROLLED_BACK", "has started empty")

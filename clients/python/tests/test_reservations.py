@@ -105,8 +105,9 @@ def test_the_line_of_the_readme_keeps_a_paid_seat_through_a_kill(shop: Shop) -> 
 
 @pytest.mark.parametrize("die", ["before", "after"])
 def test_seats_and_charges_of_a_cart_match_after_kills(shop: Shop, die: str) -> None:
-    shop.run("add_to_cart('ada', 4)", die="end")
-    shop.run("add_to_cart('ada', 4)")
+    shop.run("fill_cart('ada', 2)")
+    shop.run("fill_cart('ada', 4)", die="end")
+    assert shop.run("fill_cart('ada', 4), check_out('ada', 2)") == "('held', 'changed')"
 
     for call in "check_out('ada', 4)", "refund('ada', 1, 'credit-1')":
         shop.run(call, die)
@@ -119,7 +120,7 @@ def test_seats_and_charges_of_a_cart_match_after_kills(shop: Shop, die: str) -> 
 
 
 def test_a_checkout_reports_a_missing_cart_and_an_earlier_decline(shop: Shop) -> None:
-    shop.run("add_to_cart('poor', 2)")
+    shop.run("fill_cart('poor', 2)")
     shop.run("check_out('poor', 2)", die="end")
 
     assert shop.run("check_out('poor', 2)") == "declined"

@@ -42,10 +42,14 @@ pub(crate) fn plan_tick(
 
         let at = run.at_unix_ms();
         let position = schedule.await?.and_then(|it| run_blocking(|| position_of(&it, at)));
-        let server_input = ServerInput::Tick(TickPosition {
-            may_be_future: context.settings.is_test_server,
-            ..position.unwrap_or_default()
-        });
+        let mut position = position.unwrap_or_default();
+
+        // With `force`, a unit test can keep its date after that has passed.
+        if context.settings.is_test_server {
+            position.may_be_future = true;
+            position.is_tick |= run.force && !position.is_listed;
+        }
+        let server_input = ServerInput::Tick(position);
 
         let op = Op::Call(Box::new(LoggedCall { call: Call::ScheduleRun(run), server_input }));
         let txn = Txn { namespace, request, ..Txn::of(op) };

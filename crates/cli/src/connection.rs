@@ -1183,7 +1183,8 @@ pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
 pub(crate) struct AsMember {
     /// Act as the member with this data directory, without a login
     ///
-    /// Use this when you are locked out, or to back up znodes that ACLs protect. The member must be running on this machine.
+    /// Use this when you are locked out, or to back up znodes that ACLs protect. The member must be
+    /// running on this machine.
     #[arg(long, value_name = "DIR", global = true)]
     data_dir: Option<PathBuf>,
 }

@@ -265,6 +265,9 @@ impl Backup {
         })
     }
 
+    /// The first bytes of every backup file.
+    pub const MAGIC: [u8; 8] = snapshot::MAGIC;
+
     /// The id of the cluster that a backup file belongs to. This reads only the file's header.
     pub fn cluster_of(disk: &mut dyn Disk, file: &str) -> Result<u64, BackupError> {
         snapshot::read_cluster(disk, file).map_err(|error| from_load_error(file, error))

@@ -33,7 +33,7 @@ pub(crate) const BLOCK_BYTES: usize = 128 << 10;
 /// The maximum size of a snapshot block. A block ends after the record that fills it, and the
 /// largest record has two values, each from a separate request.
 const BLOCK_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX + (32 << 20);
-const MAGIC: [u8; 8] = *b"TENURESN";
+pub(crate) const MAGIC: [u8; 8] = *b"TENURESN";
 const FORMAT: u16 = 1;
 /// The size of the header's fixed start, from the magic to the checksum.
 const HEAD_BYTES: usize = 20;

@@ -2,8 +2,8 @@
 // thousands.
 //
 // When a session is due, it takes along all that have the same TTL and are nearly due. The sessions
-// of this group are then due at about the same time again. With equal TTLs, no session has to accept
-// a shorter timeout than its own.
+// of this group are then due at about the same time again. With equal TTLs, no session has to
+// accept a shorter timeout than its own.
 //
 // Only the request is shared. Each lease keeps its own loop and deadline, and gets its own result.
 

@@ -1,8 +1,8 @@
 //! Connects to S3 directly, or through the HTTP proxy in `AWS_PROXY_URL`.
 //!
 //! TLS goes through a tunnel, and plain text as requests with a whole URL, because proxies usually
-//! refuse a tunnel to any port but 443. `HTTPS_PROXY` and its like are often set for other programs,
-//! so a backup only names them when it cannot connect.
+//! refuse a tunnel to any port but 443. `HTTPS_PROXY` and its like are often set for other
+//! programs, so a backup only names them when it cannot connect.
 
 use std::io;
 use std::pin::Pin;

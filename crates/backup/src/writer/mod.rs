@@ -332,7 +332,7 @@ impl<E: Environment> Writer<E> {
 
                     self.record(Task::Follow, Err(&error));
                     self.use_next_member();
-                    sleep(self.pause_before_listing()).await;
+                    self.pause_before_listing().await;
                     continue;
                 }
             };
@@ -360,13 +360,22 @@ impl<E: Environment> Writer<E> {
     }
 
     /// Each try lists the whole location, so they slow down if it belongs to another cluster.
-    fn pause_before_listing(&self) -> Duration {
+    async fn pause_before_listing(&self) {
         let is_taken = lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
-        if is_taken {
-            self.options.report_interval / 4
-        } else {
-            self.options.interval.min(Duration::from_secs(1))
+        if !is_taken {
+            return sleep(self.options.interval.min(Duration::from_secs(1))).await;
         }
+
+        // An operator's next try may start another empty cluster, which a connection then holds.
+        let watch_endpoints = async {
+            loop {
+                sleep(RECONNECT_PAUSE).await;
+                if lock(&self.followed).can_have_successor() {
+                    let _ = self.find_member().await;
+                }
+            }
+        };
+        let _ = timeout(self.options.report_interval / 4, watch_endpoints).await;
     }
 
     /// The chains of the cluster. Fails, and raises the alarm, if the location belongs to another.

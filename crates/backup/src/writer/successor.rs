@@ -49,12 +49,16 @@ impl Followed {
         }
     }
 
+    /// Whether a cluster was followed, and can be restored.
+    pub(super) fn can_have_successor(&self) -> bool {
+        self.seen_ms > 0 && self.restorable == format!("{:016x}", self.cluster)
+    }
+
     /// The followed cluster, if `found` is a successor that has not learnt of it yet.
     fn predecessor_of(&self, found: &SnapshotFollowReply) -> Option<u64> {
         let is_new = ![self.cluster, self.reported_to].contains(&found.cluster_id);
-        let is_founded_since = self.seen_ms > 0 && found.founded_unix_ms >= self.seen_ms;
-        let can_be_restored = self.restorable == format!("{:016x}", self.cluster);
-        (is_new && is_founded_since && can_be_restored).then_some(self.cluster)
+        let is_founded_since = found.founded_unix_ms >= self.seen_ms;
+        (is_new && is_founded_since && self.can_have_successor()).then_some(self.cluster)
     }
 }
 

@@ -10,15 +10,14 @@ use crate::common::{long_duration_ms, operands, print_deleted};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, optional};
 use crate::output::{
-    ListArgs, format_duration_ms, print_extra_table, print_fields, print_table, replace_response,
-    show,
+    ListArgs, format_duration_ms, list_names, print_extra_table, print_fields, print_table,
+    replace_response, show,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure pool create concert 100
   tenure reserve concert 2 ./pay.sh   sells two if it succeeds
   tenure pool get concert             its holds and waiters
-  tenure pool return concert 2        the two can be sold again
   tenure pool take concert 4 --key order-7
   tenure pool return concert 1 --key order-7 --refund credit-1
   tenure pool sales concert           the keys and their quantities
@@ -114,7 +113,16 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
                 repair,
                 ..Default::default()
             };
-            let available = client.change(request).await?.available;
+            let reply = client.change(request).await.map_err(|error| {
+                let hint = format!(
+                    "{}; `{} reserve cancel` ends one",
+                    holds_hint(&pool),
+                    command_prefix()
+                );
+                let is_blocked = repair && error.code() == Some(Code::Held);
+                Failure::from(error).hint_if(is_blocked.then_some(hint))
+            });
+            let available = reply?.available;
             return show::<v1::ReserveReply>(&pool, || {
                 out!("{units} of {pool} confirmed, {available} available")
             });
@@ -249,12 +257,17 @@ async fn sales(client: &Client, name: &str) -> CommandResult {
     let reply = v1::PoolSalesReply { sales: listed, unlisted, ..Default::default() };
     replace_response(&reply);
 
-    show::<v1::PoolSalesReply>(name, || {
+    let keys: Vec<_> = reply.sales.iter().map(|sale| &sale.key).collect();
+    list_names::<v1::PoolSalesReply>(&keys, || {
         let rows = reply.sales.iter().map(|sale| {
             row![sale.key, sale.quantity, sale.returned, format_duration_ms(sale.remaining_ms)]
         });
         print_table("KEY, UNITS, RETURNED, KEPT FOR", rows);
-        out!("\nunits without a kept key: {unlisted}");
+        if unlisted < 0 {
+            out!("\nunits of these sales that were returned without their key: {}", -unlisted);
+        } else {
+            out!("\nunits without a kept key: {unlisted}");
+        }
     })
 }
 

@@ -310,7 +310,8 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     })
 }
 
-/// Prints what an operator should compare with the application's own records, and how to correct it.
+/// Prints what an operator should compare with the application's own records, and how to correct
+/// it.
 fn print_checklist(checklist: &RestoreChecklist, awaits_resume: bool) {
     let RestoreChecklist { pools, counters, held_locks } = checklist;
     out!("compare these with your own records of that period:");

@@ -211,10 +211,20 @@ fn cluster_of(file: &Path) -> Result<Option<u64>, Failure> {
     }
     match backup::cluster_of(file) {
         Ok(cluster) => Ok(Some(cluster)),
-        Err(BackupError::Damaged { .. }) => Ok(import::cluster_of(file)),
+        Err(BackupError::Damaged { .. }) if !begins_like_a_backup(file) => {
+            Ok(import::cluster_of(file))
+        }
         Err(error) => Err(backup_failure(&error)
             .hint("it may be the backup of another cluster: choose another file, or move it away")),
     }
+}
+
+/// A backup with a damaged header may still be the only copy of its data.
+fn begins_like_a_backup(file: &Path) -> bool {
+    let mut start = [0; 8];
+    let read =
+        std::fs::File::open(file).and_then(|mut it| std::io::Read::read_exact(&mut it, &mut start));
+    read.is_ok() && start == backup::Backup::MAGIC
 }
 
 /// A backup of a disputed state is still saved, because an operator may want to inspect each.

@@ -666,3 +666,16 @@ fn a_copy_that_lacks_members_writes_only_when_told_to_run_alone() {
         true
     );
 }
+
+#[test]
+fn a_backup_with_a_damaged_header_is_not_replaced() {
+    let (server, file, _) = saved();
+    let mut damaged = fs::read(&file).unwrap();
+    damaged[20] ^= 1;
+    fs::write(&file, &damaged).unwrap();
+
+    let refused = tenure(&server.address, &["backup", "save", file.to_str().unwrap()]);
+
+    assert!(refused.code != 0 && refused.err.contains("move it away"), "{}", refused.err);
+    assert_eq!(fs::read(&file).unwrap(), damaged);
+}

@@ -26,8 +26,9 @@ impl Client {
 pub struct Sales {
     /// The sales whose keys are kept, including those that were given back.
     pub listed: Vec<v1::KeyedReservation>,
-    /// The number of confirmed units without a kept key.
-    pub unlisted: u64,
+    /// The number of confirmed units without a kept key. It is negative if units of the listed
+    /// sales were returned without their key.
+    pub unlisted: i64,
 }
 
 /// A pool of units; see [`Client::pool`].
@@ -187,8 +188,8 @@ impl Pool {
     /// sale. A repeat changes nothing.
     ///
     /// # Errors
-    /// [`Code::NotFound`] if the key has no units or has expired, and [`Code::Mismatch`] for another
-    /// quantity.
+    /// [`Code::NotFound`] if the key has no units or has expired, and [`Code::Mismatch`] for
+    /// another quantity.
     pub async fn give_back(&self, key: impl Into<String>, quantity: u64) -> Result<(), Error> {
         self.return_units(checked(key)?, quantity, String::new()).await
     }

@@ -89,7 +89,8 @@ setters! { impl Reserve<'_>;
     /// takes no units, and [is confirmed](Reservation::is_confirmed) already. After an expiry or a
     /// cancellation, it reserves again. While the first is in progress, it waits for up to `wait`
     /// and 5 s, plus `hold` with `renew`, and then fails with [`Code::InFlight`]. It gets
-    /// [`Code::Conflict`] if the units were given back, and [`Code::Mismatch`] for another quantity.
+    /// [`Code::Conflict`] if the units were given back, and [`Code::Mismatch`] for another
+    /// quantity.
     fn key(it, key: impl Into<String>) {
         it.request.key = key.into();
         it.has_key = true;

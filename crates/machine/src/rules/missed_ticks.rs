@@ -78,19 +78,26 @@ impl Commit<'_> {
             return Err(RuleError::conflict(name, reason).fact("state", "overlapping"));
         }
 
-        self.put_object(&key, schedule.with_job(&job, self.m.wall));
+        self.put_object(
+            &key,
+            Schedule { is_catching_up: true, ..schedule.with_job(&job, self.m.wall) },
+        );
         Ok(job)
     }
 
-    /// The schedule without its next tick, for a pause or a new calendar. Ticks that are overdue
-    /// now will never be proposed, so they are missed.
-    pub(super) fn stop_calendar(&self, mut schedule: Schedule) -> Schedule {
+    /// The schedule with a calendar that counts from now, for a pause, its end or a new calendar.
+    /// Ticks that are overdue now will never be proposed, so they are missed.
+    pub(super) fn restart_calendar(&self, mut schedule: Schedule) -> Schedule {
         let now = self.m.wall.0;
         let overdue = schedule.next.take().filter(|next| now.saturating_sub(*next) > LATE_MS);
-        if let Some(first) = overdue.filter(|_| self.m.cluster_version >= 2) {
+        if self.m.cluster_version < 2 {
+            return schedule;
+        }
+
+        if let Some(first) = overdue {
             schedule.add_missed(TickRange { first, last: now, count: 0 });
         }
-        schedule
+        Schedule { started: self.m.wall, ..schedule }
     }
 }
 

@@ -354,6 +354,15 @@ impl Rule for v1::ReserveRequest {
         let (key, mut pool) = commit.pool(&self.pool)?;
         let work_key = pool.key_of(self);
         if let Some(work_key) = &work_key {
+            // The lost sale may still be an open cart in the restored state.
+            if self.repair
+                && let Some(at) = commit.hold_ref(&self.pool, &self.key)
+            {
+                commit.m.open_work(key.namespace(), work_key)?;
+                let (hold_key, hold, _) = commit.find_hold(at)?;
+                (_, pool) = commit.confirm_hold(&hold_key, hold, pool);
+            }
+
             let repeat = commit.repeat_reservation(&key, pool, self, work_key)?;
             let first = repeat.as_ref().map(|reply| Revision(reply.token));
             commit.admit_child(&self.parent_job, &self.key, work_key.retention_ms, first)?;
@@ -461,15 +470,7 @@ impl Rule for v1::ReservationConfirmRequest {
             HoldState::Held => {}
         }
 
-        let pool =
-            Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
-        let hold =
-            Hold { state: HoldState::Confirmed, until: commit.m.stamp.plus(KEPT_MS), ..hold };
-        commit.put_object(&key, hold.clone());
-        commit.put_object(&pool_of(&key), pool);
-        if let Some(work_key) = &hold.key {
-            commit.confirm_key(work_key, hold.token, hold.quantity);
-        }
+        let (hold, pool) = commit.confirm_hold(&key, hold, pool);
         Ok(commit.hold_reply(at, &hold, pool))
     }
 }
@@ -726,6 +727,19 @@ impl Commit<'_> {
             self.put_object(key, pool);
         }
         pool
+    }
+
+    /// Turns the units of an open hold into confirmed ones.
+    fn confirm_hold(&mut self, key: &ObjectKey, hold: Hold, pool: Pool) -> (Hold, Pool) {
+        let pool =
+            Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
+        let hold = Hold { state: HoldState::Confirmed, until: self.m.stamp.plus(KEPT_MS), ..hold };
+        self.put_object(key, hold.clone());
+        self.put_object(&pool_of(key), pool);
+        if let Some(work_key) = &hold.key {
+            self.confirm_key(work_key, hold.token, hold.quantity);
+        }
+        (hold, pool)
     }
 
     /// Confirms available units without a hold. The caller stores the pool.

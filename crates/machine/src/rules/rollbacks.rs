@@ -14,8 +14,8 @@
 //! and goes back before any client has connected. So the state also identifies its *last write*:
 //! the newest entry with more than the members' own housekeeping.
 //!
-//! A cluster that was founded at the endpoints of a lost one has forgotten everything. A backup that
-//! has followed the lost cluster reports that as a fork too, and it counts as a rollback.
+//! A cluster that was founded at the endpoints of a lost one has forgotten everything. A backup
+//! that has followed the lost cluster reports that as a fork too, and it counts as a rollback.
 //!
 //! # The hold
 //!

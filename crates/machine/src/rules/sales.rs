@@ -77,8 +77,8 @@ pub(super) fn no_hold(pool: &str, key: &str) -> RuleError {
 
 fn no_sale(it: &v1::PoolReturnRequest, pool: Pool) -> RuleError {
     let reason = format!(
-        "there is no sale with this key: it was never confirmed, or is older than its retention. \
-         The pool `{}` keeps keys for {}",
+        "there is no sale with this key: it was never confirmed, or has expired. The pool `{}` \
+         keeps keys for {}, unless they were sold under an earlier setting",
         it.name,
         duration_in_words(pool.retention_ms())
     );
@@ -192,7 +192,11 @@ impl Commit<'_> {
 
         // The refunds of an earlier sale with the same key do not count.
         let since = sale.as_ref().map_or(pool.created, |sale| sale.end.revision);
-        if self.ended_work(namespace, &refund_key, since)?.is_some() {
+        let first = self.ended_work(namespace, &refund_key, since).map_err(|error| {
+            let reason = "has returned another quantity: a new refund needs a new id";
+            reword_mismatch(error, format!("the refund `{}` of `{}` {reason}", it.refund, it.key))
+        })?;
+        if first.is_some() {
             return Ok(0);
         }
 
@@ -265,7 +269,7 @@ impl Read for v1::PoolSalesRequest {
         // A page token begins with the units that the earlier pages have not listed.
         let (unlisted, after) = match self.after.split_once(':') {
             Some((units, after)) => (units.parse().map_err(|_| invalid_page_token())?, after),
-            None => (pool.confirmed, &*self.after),
+            None => (pool.confirmed.cast_signed(), &*self.after),
         };
         Ok(v1::PoolSalesReply { unlisted, ..view.list_records(self, after)? })
     }
@@ -274,7 +278,7 @@ impl Read for v1::PoolSalesRequest {
 /// Takes the sales of a complete page out of its total, and passes the rest on to the next page.
 pub fn finish_sales_page(page: &mut v1::PoolSalesReply) {
     let listed = page.sales.iter().map(|sale| sale.quantity - sale.returned).sum();
-    page.unlisted = page.unlisted.saturating_sub(listed);
+    page.unlisted = page.unlisted.saturating_sub_unsigned(listed);
     if !page.next.is_empty() {
         page.next = format!("{}:{}", page.unlisted, page.next);
     }

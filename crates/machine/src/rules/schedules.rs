@@ -26,7 +26,7 @@ use std::sync::Arc;
 use tenure_wire::tenure::v1::{self, schedule_expect::Fact};
 
 use crate::commit::Commit;
-use crate::entry::command::{JobId, ScheduleTick};
+use crate::entry::command::{JobId, ScheduleTick, TickRange};
 use crate::entry::reply::{Rejection, TickOutcome};
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::entry::texts;
@@ -146,10 +146,10 @@ impl Rule for v1::SchedulePutRequest {
                 // from now.
                 let is_same =
                     old.plan.calendar == plan.calendar && old.plan.time_zone == plan.time_zone;
-                let old = if is_same { old } else { commit.stop_calendar(old) };
+                let old = if is_same { old } else { commit.restart_calendar(old) };
                 Schedule { plan, changed, tick_failure: None, ..old }
             }
-            None => Schedule { plan, changed, ..Schedule::default() },
+            None => commit.restart_calendar(Schedule { plan, changed, ..Schedule::default() }),
         };
         commit.put_object(&key, schedule);
         Ok(reply(changed))
@@ -235,7 +235,7 @@ impl Commit<'_> {
         if schedule.paused == paused {
             return Ok(schedule.changed.0);
         }
-        let schedule = self.stop_calendar(schedule);
+        let schedule = self.restart_calendar(schedule);
         self.put_object(&key, Schedule { paused, changed: self.at, ..schedule });
         Ok(self.at.0)
     }
@@ -259,6 +259,7 @@ impl Commit<'_> {
         }
 
         let mut advanced = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
+        advanced.started = WallTime(0);
         advanced.forget_missed_after(tick.at);
         if let Some(ticks) = tick.missed {
             advanced.add_missed(ticks);
@@ -272,6 +273,11 @@ impl Commit<'_> {
                 Ok(job) if job.duplicate => {
                     advanced.skipped += 1;
                     advanced.was_missed = false;
+
+                    // Only a slow job may cost a tick. An outage, or making up for one, must not.
+                    if schedule.is_catching_up || tick.missed.is_some() {
+                        advanced.add_missed(TickRange { first: tick.at, last: tick.at, count: 1 });
+                    }
                 }
                 Ok(job) => {
                     advanced = advanced.with_job(&job, self.m.wall);
@@ -534,6 +540,7 @@ impl Schedule {
             job_id: JobId::parse(&job.id),
             last_run,
             skipped: 0,
+            is_catching_up: false,
             open_runs: self.open_runs + 1,
             open_since: if self.open_runs == 0 { last_run } else { self.open_since },
             ..self

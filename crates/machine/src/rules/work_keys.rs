@@ -140,7 +140,7 @@ impl WorkKey {
         if is_same {
             return Ok(());
         }
-        let content = if self.name[1..].starts_with(['p', 'r']) { "quantity" } else { "payload" };
+        let content = if self.name[1..].starts_with('p') { "quantity" } else { "payload" };
         let reason = format!(
             "the key `{}` was first used with another {content}: new work needs a new key",
             self.text()

@@ -216,8 +216,8 @@ pub(super) fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -
 }
 
 impl Machine {
-    /// Checks that the caller may read a backup with all znodes. As for a single znode, a permission
-    /// only overrides an ACL while access control is on.
+    /// Checks that the caller may read a backup with all znodes. As for a single znode, a
+    /// permission only overrides an ACL while access control is on.
     pub fn may_back_up(&self, principal: PrincipalRef<'_>) -> Result<(), RuleError> {
         self.may_read(principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""))?;
 

@@ -78,6 +78,19 @@ fn a_tick_stays_missed_if_its_job_would_merge_into_another() {
 }
 
 #[test]
+fn a_tick_that_merges_into_the_run_of_a_missed_one_is_missed_too() {
+    let mut log = scheduled(true);
+    tick(&mut log, 10, 20);
+    tick(&mut log, 30, 30);
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    log.run(run_at(&log, 10));
+
+    tick(&mut log, 40, 40);
+
+    assert_eq!(missed(&log), [(40, 40, 1)]);
+}
+
+#[test]
 fn a_full_list_counts_its_oldest_range_and_is_not_split() {
     let mut log = scheduled(false);
     for outage in 0..34 {

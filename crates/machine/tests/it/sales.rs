@@ -129,6 +129,20 @@ fn a_call_cannot_shorten_the_retention_of_its_pool() {
 }
 
 #[test]
+fn a_repair_confirms_the_cart_that_has_its_key() {
+    let mut log = shop();
+    log.run(hold("ada", 2));
+    let repair = |quantity| v1::ReserveRequest { repair: true, ..take("ada", quantity) };
+
+    assert_refused(&mut log, repair(3), "Mismatch");
+    log.run(repair(2));
+    log.run(repair(2));
+
+    log.apply(DAY_MS, Vec::new());
+    assert_eq!(confirmed(&log), 2);
+}
+
+#[test]
 fn a_take_behind_a_waiter_is_only_sold_out_if_too_few_units_are_free() {
     let mut log = shop();
     log.run(take("early", 8));

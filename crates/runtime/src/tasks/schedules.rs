@@ -3,8 +3,8 @@
 //! - The leader proposes, and the state decides whether a tick is new. So a member that has lost
 //!   the leadership does no harm. Its successor continues from the state, within `CHECK_EVERY`.
 //! - If several ticks are due at once, only the last one is proposed. It is skipped if the
-//!   schedule has a grace period, and that is over. The ticks that do not run are counted and logged
-//!   as missed.
+//!   schedule has a grace period, and that is over. The ticks that do not run are counted and
+//!   logged as missed.
 //! - A refused tick is tried again at growing intervals, and is logged and counted.
 //! - If a wrong clock has moved a schedule into the future, it continues by the right clock within
 //!   `CHECK_AHEAD_EVERY`: see [`Calendar::max_clock_skew_ms`].
@@ -229,13 +229,14 @@ impl ScheduleRunner {
 /// The tick to propose for a due schedule, or an error if this member cannot evaluate the
 /// schedule's calendar.
 fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
-    let Schedule { plan, changed, last, next, .. } = &due.schedule;
+    let Schedule { plan, changed, last, next, started, .. } = &due.schedule;
     let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;
     let (at, run) = match next {
-        // The schedule starts from now. It never restarts before its last tick, unless that tick
-        // came from a wrong clock.
+        // The schedule starts when it was put or resumed, even if no leader could act since. It
+        // never restarts before its last tick, unless that tick came from a wrong clock.
         _ if is_ahead(&calendar, *last, now) => (now, false),
-        None => (now.max(*last), false),
+        None if started.0 == 0 => (now.max(*last), false),
+        None => (started.0.min(now).max(*last), false),
         Some(next) => {
             let at = calendar.last_until(*next, now);
             (at, plan.grace_ms == 0 || now.saturating_sub(at) <= plan.grace_ms)
@@ -310,6 +311,16 @@ mod tests {
         let once = due("@daily", 0, 0, Some(86_400_000));
         check(&once, 300_000_000, (259_200_000, true, 345_600_000));
         assert!(tick_of(&due("nonsense", 60_000, 0, None), 0).is_err());
+    }
+
+    #[test]
+    fn a_calendar_counts_from_its_start_however_late_the_leader_sees_it() {
+        let mut new = due("* * * * *", 0, 0, None);
+        new.schedule.started = tenure_machine::WallTime(1_000);
+
+        let tick = tick_of(&new, 900_000).unwrap();
+
+        assert_eq!((tick.at, tick.run, tick.next), (1_000, false, 60_000));
     }
 
     #[test]

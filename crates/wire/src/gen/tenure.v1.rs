@@ -3142,9 +3142,10 @@ pub struct PoolSalesReply {
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
     /// The confirmed units that no page so far has listed. On the last page, these are the units
-    /// without a kept key, and those of any sale that was refunded before the list reached it.
-    #[prost(uint64, tag = "4")]
-    pub unlisted: u64,
+    /// without a kept key, and those of any sale that was refunded before the list reached it. It is
+    /// negative if units of the listed sales were returned without their key.
+    #[prost(int64, tag = "4")]
+    pub unlisted: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyedReservation {
@@ -3311,7 +3312,7 @@ pub struct ReserveRequest {
     #[prost(bool, tag = "10")]
     pub confirm: bool,
     /// Record a sale that a restore has lost, even while the restored cluster holds new work back. It
-    /// needs `confirm`, and the permission to manage the pool.
+    /// needs `confirm`, and the permission to manage the pool. A hold with its `key` is confirmed.
     #[prost(bool, tag = "11")]
     pub repair: bool,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a

@@ -1,8 +1,8 @@
 //! Reads the URL of the relay's database.
 //!
 //! A parameter is either honoured or refused, because one that is ignored may have asked for
-//! security. A database on another machine needs an explicit mode of TLS: with the driver's default,
-//! anyone on the network could turn TLS off, and read the password.
+//! security. A database on another machine needs an explicit mode of TLS: with the driver's
+//! default, anyone on the network could turn TLS off, and read the password.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -90,7 +90,7 @@ pub(crate) struct ServeArgs {
     )]
     label: String,
     /// Directory for the log and the snapshots; created if it does not exist [default:
-    /// ~/.local/share/tenure/server]
+    /// tenure/server in $XDG_DATA_HOME, or else in ~/.local/share]
     #[arg(long, env = "TENURE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Address for clients: gRPC, JSON and the dashboard on one port

@@ -23,8 +23,7 @@ coded_struct! {
         pub changed: Revision,
         /// The last tick that ran or was skipped, or else the instant from which ticks are counted.
         pub last: u64,
-        /// The time of the next tick. `None` if the leader must still compute it, counting from
-        /// now.
+        /// The time of the next tick. `None` if the leader must still compute it.
         pub next: Option<u64>,
         /// How many jobs the schedule has enqueued.
         pub enqueued: u64,
@@ -50,6 +49,10 @@ coded_struct! {
         /// How many older ones no longer fit into that list.
         pub missed_unlisted: u64,
         pub missed_total: u64,
+        /// When the calendar began to count, until the leader has computed its first tick.
+        pub started: WallTime,
+        /// The newest job was enqueued for a missed or a forced tick.
+        pub is_catching_up: bool,
     }
 }
 
