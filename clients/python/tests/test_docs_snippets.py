@@ -239,7 +239,7 @@ def test_a_delayed_job_is_scheduled(tenure_server: Server) -> None:
 
 
 def test_the_schedule_ticks_at_three_in_berlin() -> None:
-    run_example(JOBS, "tenure.schedule")
+    run_example(JOBS, "Europe/Berlin")
 
     schedule = tenure.schedule("nightly").get()
     assert schedule

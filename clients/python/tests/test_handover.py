@@ -62,6 +62,7 @@ def test_when_a_job_is_handed_over(
                 if case == "confirmed hold":
                     hold.confirm()
                 job.step("mail", mail, ttl=LONG)
+                hold.cancel()
         elif case.startswith("lock"):
             with client.lock(name, ttl=LONG):
                 job.step("mail", mail, ttl=LONG)

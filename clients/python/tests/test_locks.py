@@ -519,6 +519,7 @@ def test_the_last_seat_is_sold_once(client: tenure.Client, name: str) -> None:
     with client.reserve(name, ttl=LONG) as seat:
         with pytest.raises(tenure.HeldError):
             client.reserve(name)
+        seat.cancel()
     with client.reserve(name, wait=SOON) as seat:
         seat.confirm()
     with pytest.raises(tenure.HeldError):

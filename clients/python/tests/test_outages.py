@@ -103,6 +103,8 @@ def test_a_lease_is_usable_after_a_long_wait(
         delay_next(network, call)
         with acquire[call]() as held:
             held.check()
+            if call == ":reserve":
+                held.cancel()
 
     client.once(name, work, scope="test", ttl=LONG)
 

@@ -60,6 +60,7 @@ def test_a_key_takes_and_returns_units_once(client: tenure.Client, name: str) ->
         for call in (keyless.give_back, lambda: keyless.effect_key):
             with pytest.raises(tenure.InvalidError, match="with a key"):
                 call()
+        keyless.cancel()
 
 
 def test_a_repeat_that_gives_up_leaves_the_first_hold_alone(
@@ -87,6 +88,7 @@ def test_a_hold_is_renewed_after_an_outage(
         until(lambda: not seat._lease.lost(), "the renewal")
         with pytest.raises(tenure.LostError):
             cart.check()
+        seat.cancel()
 
 
 def test_a_forgotten_hold_is_not_renewed(client: tenure.Client, name: str) -> None:

@@ -215,7 +215,9 @@ def test_units_are_taken_and_given_back_once(client: tenure.Client, name: str) -
     assert [pool.take(1, 2), pool.take(1, 2), pool.take(2, 2)] == [True, True, False]
     pool.give_back(1, 2)
     pool.give_back(1, 2)
-    assert (pool.take(1, 2), pool.available()) == (False, 3)
+    assert pool.available() == 3
+    with pytest.raises(tenure.ConflictError):
+        pool.take(1, 2)
     with pytest.raises(tenure.NotFoundError):
         pool.give_back(2, 2)
 

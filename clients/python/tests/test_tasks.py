@@ -125,5 +125,6 @@ def test_counters_and_pools_can_be_read(client: tenure.Client, name: str) -> Non
     counter, pool = client.counter(name), client.pool(name)
     assert [counter.get(), counter.set(5), counter.add(-2), counter.get()] == [0, 5, 3, 3]
     pool.create(3)
-    with client.reserve(name, ttl=LONG):
+    with client.reserve(name, ttl=LONG) as hold:
         assert pool.available() == 2
+        hold.cancel()

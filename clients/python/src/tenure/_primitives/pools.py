@@ -4,6 +4,8 @@ Any process can make these calls, so a cart can be filled by one request and pai
 `reservations.py` has the hold of the process that reserves.
 """
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 from typing import Literal
 
@@ -61,7 +63,7 @@ def create(
 
 
 def resize(pool: Handle, size: int) -> Flow[None]:
-    """Sets the total number of units. Raises `ConflictError` if more are held or confirmed."""
+    """Sets the number of units to `size`. Raises `ConflictError` if more are held or confirmed."""
     yield from pool._core.change("/v1/pools:resize", {"name": pool.name, "capacity": size})
 
 
@@ -111,7 +113,7 @@ def take(
 
 
 def reservation(pool: Handle, key: Id) -> Flow[ReservationInfo | None]:
-    """Returns the hold or the sale that has this key, or `None` if there is neither."""
+    """Returns the hold or the sale that has `key`, or `None` if there is neither."""
     try:
         response = yield from pool._core.read("/v1/reservations:get", _name(pool, key))
     except NotFoundError as error:
@@ -122,11 +124,11 @@ def reservation(pool: Handle, key: Id) -> Flow[ReservationInfo | None]:
 
 
 def confirm(pool: Handle, key: Id, quantity: int = 1) -> Flow[None]:
-    """Confirms the hold that has this key, whichever process has reserved it. A repeat succeeds for
+    """Confirms the hold that has `key`, whichever process has reserved it. A repeat succeeds for
     as long as the key is kept.
 
-    Raises `NotFoundError` if there is no hold, `MismatchError` if it has another quantity, and
-    `ConflictError` if the units were given back.
+    Raises `NotFoundError` if there is no hold, `MismatchError` if it has another `quantity`,
+    and `ConflictError` if the units were given back.
     """
     check_quantity(quantity)
     if job := current_work().running_job():
@@ -136,20 +138,20 @@ def confirm(pool: Handle, key: Id, quantity: int = 1) -> Flow[None]:
 
 
 def cancel(pool: Handle, key: Id) -> Flow[None]:
-    """Cancels the hold that has this key, if there is one. Raises `FencedError` if it is
+    """Cancels the hold that has `key`, if there is one. Raises `FencedError` if it is
     confirmed."""
     yield from pool._core.change("/v1/reservations:cancel", _name(pool, key))
 
 
 def extend(pool: Handle, key: Id, ttl: Duration) -> Flow[None]:
-    """Makes the hold that has this key last at least `ttl` seconds from now. Raises `NotFoundError`
+    """Makes the hold that has `key` last at least `ttl` seconds from now. Raises `NotFoundError`
     if there is no hold, and `FencedError` if it is confirmed."""
     body = {**_name(pool, key), "hold_ms": milliseconds(ttl, "ttl")}
     yield from pool._core.change("/v1/reservations:extend", body)
 
 
 def give_back(pool: Handle, key: Id, quantity: int = 1, *, refund: Id | None = None) -> Flow[None]:
-    """Returns units of the sale that has this key. A repeat changes nothing. Raises `NotFoundError`
+    """Returns units of the sale that has `key`. A repeat changes nothing. Raises `NotFoundError`
     if the key has taken none, or if its retention has passed.
 
     quantity: without `refund`, that of the whole sale, or `MismatchError` is raised. Whatever is

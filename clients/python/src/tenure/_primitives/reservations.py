@@ -19,6 +19,7 @@ from .._transport.context import current_context
 from .._transport.core import Core, Json
 from .._transport.durations import milliseconds, seconds_of
 from .._transport.errors import (
+    AttemptEnded,
     FencedError,
     InFlightError,
     InvalidError,
@@ -184,7 +185,12 @@ def leave(hold: ReservationBase, has_failed: bool) -> Flow[None]:
         return
 
     # The units may be paid for. Keeping them can be undone, but selling them twice cannot.
-    yield from confirm(hold)
+    try:
+        yield from confirm(hold)
+    except AttemptEnded:
+        # The block has caught the end of its job's attempt, and so has not really finished.
+        yield from leave(hold, has_failed=True)
+        return
     raise InvalidError(
         f"the block of a reservation of `{hold.pool}` has ended without confirm() or cancel(), so "
         "its units were kept: call confirm() to keep them, or cancel() to free them"
