@@ -1192,7 +1192,6 @@ const schedule = {
   load: ({ name }) => get("schedules", { name }),
   draw({ schedule }) {
     const { name, time_zone: zone } = schedule;
-    const hasMissed = schedule.missed.length > 0 || schedule.missed_unlisted > 0;
     const inZone = (unixMs) =>
       new Date(Number(unixMs)).toLocaleString(undefined, {
         timeZone: isSupportedZone(zone) ? zone || "UTC" : undefined,
@@ -1247,21 +1246,6 @@ const schedule = {
         ["Failed job", schedule.failed_job_id && link("job", schedule.failed_job_id)],
       ]),
 
-      hasMissed && h("h3", {}, "Missed"),
-      hasMissed &&
-        h(
-          "ul",
-          {},
-          schedule.missed_unlisted > 0 && h("li", {}, plural(schedule.missed_unlisted, "older run")),
-          schedule.missed.map(({ first_unix_ms: first, last_unix_ms: last, count }) =>
-            h("li", { key: first }, inZone(first), first !== last && ` to ${inZone(last)} (${plural(count, "run")})`),
-          ),
-        ),
-      schedule.missed[0] &&
-        shell(
-          command("schedule run", ["--at", new Date(Number(schedule.missed[0].first_unix_ms)).toISOString()], [name]),
-        ),
-
       h("h3", {}, "Next"),
       h(
         "ol",
@@ -1276,7 +1260,6 @@ const schedule = {
           ? action("Resume", "resume", "The next job is enqueued at the next scheduled time.")
           : action("Pause", "pause", "No jobs are enqueued until you resume it."),
         action("Run now", "run", "Enqueues a job now, in addition to the scheduled ones."),
-        hasMissed && action("Dismiss missed", "dismiss", "The missed runs are given up, and no longer listed."),
       ),
       shell(callCommand("schedules:get", { name })),
     ];

@@ -220,17 +220,6 @@ def schedule_runs_now(shop, name):
     assert shop.call("queues:get", name=name)["queue"]["ready"] == "1"
 
 
-@action("Dismiss missed")
-def missed_ticks_are_dismissed(shop, name):
-    # A full queue keeps a tick overdue, and the pause then misses it.
-    shop.call("queues:configure", queue=name, settings={"jobs_max": 1})
-    shop.call("schedules:put", name=name, calendar="@every 1s", queue=name)
-    until(lambda: int(shop.call("schedules:get", name=name)["schedule"]["late_ms"]) > 1_500, "an overdue tick")
-    shop.call("schedules:pause", name=name)
-    yield details_url("work", "schedule", name)
-    assert not shop.call("schedules:get", name=name)["schedule"]["missed"]
-
-
 def unknown_outcome(shop, name):
     traffic.unknown(shop, name, "a scope")
     return details_url("work", "once", f'["a scope","{name}"]')

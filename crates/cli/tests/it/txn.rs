@@ -662,7 +662,8 @@ async fn a_key_takes_and_returns_its_units_once() {
     for _ in 0..2 {
         pool.give_back("ann", 2).await.unwrap();
     }
-    assert_eq!((pool.take("ann", 2).await.unwrap(), pool.available().await.unwrap()), (false, 3));
+    assert_eq!(pool.take("ann", 2).await.unwrap_err().code(), Some(tenure_client::Code::Conflict));
+    assert_eq!(pool.available().await.unwrap(), 3);
 }
 
 /// `Client::connect` gives up after a second, which a busy machine can exceed.

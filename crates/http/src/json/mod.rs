@@ -335,7 +335,7 @@ mod tests {
         let pool = json!({
             "name": "", "capacity": "0", "held": "0", "confirmed": "0",
             "available": "0", "waiter_count": "0",
-            "create_revision": "0", "waited_ms": "0",
+            "create_revision": "0", "waited_ms": "0", "key_retention_ms": "0",
         });
         assert_eq!(written("Pool", &v1::Pool::default()), pool);
         let granted = written("IdempotencyOnceReply", &v1::IdempotencyOnceReply::default());
