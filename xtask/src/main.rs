@@ -13,6 +13,7 @@ mod etcd;
 mod frozen;
 mod fuzz;
 mod layers;
+mod links;
 mod needs;
 mod pgo;
 mod results;

@@ -1,8 +1,8 @@
-//! Lints beyond those of the compiler: links have a target, modules have a header, comments are
-//! wrapped, and the files that they mention exist. `layers.rs` checks imports.
+//! Lints beyond those of the compiler: modules have a header, comments are wrapped, and the files
+//! that they mention exist. `layers.rs` checks imports, and `links.rs` references to pages.
 
-use crate::layers;
 use crate::run::{Result, Runner};
+use crate::{layers, links};
 use std::path::Path;
 use std::process::Command;
 
@@ -41,9 +41,9 @@ fn lint_file(root: &Path, name: &str, text: &str, files: &[&str]) -> Vec<String>
         ));
     }
 
-    if name.ends_with(".md") {
-        for link in dead_links(&root.join(name), text) {
-            complaints.push(format!("{name}: the target of this link does not exist: {link}"));
+    if !name.starts_with("tests/frozen/") {
+        for reference in links::dead_references(root, name, text) {
+            complaints.push(format!("{name}: no such file or heading: {reference}"));
         }
     }
 
@@ -106,38 +106,6 @@ fn wide_comments(text: &str, mark: Option<&str>) -> Vec<usize> {
         .collect()
 }
 
-/// Relative links in a Markdown file whose target does not exist.
-fn dead_links(file: &Path, text: &str) -> Vec<String> {
-    let is_relative = |link: &String| {
-        !link.contains("://") && !link.starts_with('#') && !link.starts_with("mailto:")
-    };
-    let exists =
-        |link: &String| file.with_file_name(link.split('#').next().unwrap_or_default()).exists();
-    link_targets(text).into_iter().filter(|link| is_relative(link) && !exists(link)).collect()
-}
-
-fn link_targets(text: &str) -> Vec<String> {
-    let mut in_code = false;
-    let mut targets = Vec::new();
-    for line in text.lines() {
-        if line.trim_start().starts_with("```") {
-            in_code = !in_code;
-        }
-        if in_code {
-            continue;
-        }
-
-        // A call of a generic Go function looks like a link.
-        let prose: String = line.split('`').step_by(2).collect();
-        for piece in prose.split("](").skip(1) {
-            if let Some((target, _)) = piece.split_once(')') {
-                targets.push(target.split(' ').next().unwrap_or_default().to_owned());
-            }
-        }
-    }
-    targets
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,12 +126,5 @@ mod tests {
             missing_files("//! See `src/a.rs`, and `b.rs`.", &["x/src/a.rs", "x/src/ab.rs"]),
             ["b.rs"]
         );
-    }
-
-    #[test]
-    fn links_outside_code_are_found() {
-        let text =
-            "see [`a`](b.md#c), `F[T](x)` and [d](e.md \"title\")\n```\n[no](code.md)\n```\n";
-        assert_eq!(link_targets(text), ["b.md#c", "e.md"]);
     }
 }
