@@ -1,29 +1,29 @@
 // The Data section: keys and settings with their earlier versions, counters, sequences, pools,
 // znodes, and Consul keys.
 
+import { bulkButton, button, callCommand, command, exportButton, openDialog, shell } from "./dialog.js";
+import { diff } from "./diff.js";
 import {
   ago,
+  collapsible,
   copyButton,
   count,
+  drawName,
   facts,
-  collapsible,
   h,
   left,
   link,
   now,
   plural,
+  secret,
   since,
   size,
-  drawName,
   state,
   table,
   when,
 } from "./dom.js";
-import { diff } from "./diff.js";
-import { numberColumn, filter, hidden, namedList, sortableTable, tab, to, top } from "./lists.js";
-import { openDialog, bulkButton, button, callCommand, command, exportButton, shell } from "./dialog.js";
+import { filter, hidden, namedList, numberColumn, sortableTable, tab, to } from "./lists.js";
 import { all, cluster, get, list } from "./server.js";
-import { secret } from "./work.js";
 
 export const title = "Data";
 

@@ -371,6 +371,15 @@ export function collapsible(key, summary, make) {
   return h("details", { key, "data-keep": true, ontoggle: fill }, h("summary", {}, summary));
 }
 
+/** A value that may be secret, so it is only shown after a click. */
+export function secret(text, bytes, label = "value") {
+  const length = valueSize(text, bytes);
+  if (!length) return "empty";
+  return collapsible(`${label} ${text || bytes}`, `Show ${label}: ${size(length)}`, () =>
+    h("pre", {}, text || `base64: ${bytes}`),
+  );
+}
+
 /** Renders a text from the member, in which backticks enclose code. */
 export const withCode = (text) =>
   text.split(/\x60([^\x60]+)\x60/).map((part, at) => (at % 2 ? h("code", {}, part) : part));

@@ -8,6 +8,7 @@
 // only the end of the holder's session frees them. Any of them may be an election, so their waiters
 // are treated like standbys.
 
+import { REASON, button, command, drawResponse, shell } from "./dialog.js";
 import {
   copyButton,
   count,
@@ -21,6 +22,7 @@ import {
   moment,
   now,
   plural,
+  secret,
   sentence,
   since,
   size,
@@ -31,11 +33,9 @@ import {
   when,
 } from "./dom.js";
 import { lanes } from "./lanes.js";
-import { REASON, button, command, drawResponse, shell } from "./dialog.js";
+import { filter, lease, namedList, numberColumn, to } from "./lists.js";
 import { mayReadAll } from "./permissions.js";
 import { all, get, list, readLists } from "./server.js";
-import { numberColumn, filter, lease, namedList, to, top } from "./lists.js";
-import { secret } from "./work.js";
 
 export const title = "Locks";
 

@@ -1,10 +1,14 @@
 // The start page: overall health, the problems that need a decision, elections and services.
 
+import { command, shell } from "./dialog.js";
 import { ago, count, excerpt, facts, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
+import { continueStopped } from "./jobs.js";
 import { chart, lanes } from "./lanes.js";
 import { PROTOCOLS, holder, isBlocking, isNative, leaderOf, lockLink, nextLeader, published } from "./locks.js";
-import { command, shell } from "./dialog.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
+import { addLastError, failure, isFailing, listQueues } from "./queues.js";
+import { decisions, listRecords, recordLink, unknownReason } from "./records.js";
+import { scheduleState } from "./schedules.js";
 import { access, all, cluster, get, isUp, loadNamespaces, namespace, namespaceUrl, readHistory } from "./server.js";
 import {
   exceptions,
@@ -16,18 +20,6 @@ import {
   listServices,
   servingText,
 } from "./services.js";
-import {
-  addLastError,
-  continueStopped,
-  decisions,
-  failure,
-  isFailing,
-  listQueues,
-  listRecords,
-  recordLink,
-  scheduleState,
-  unknownReason,
-} from "./work.js";
 
 export const title = "Now";
 

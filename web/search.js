@@ -7,8 +7,8 @@
 import { ago, valueSize } from "./dom.js";
 import { lockKind } from "./locks.js";
 import { KINDS, OF_CLUSTER, may, mayReadAll } from "./permissions.js";
+import { RESULTS_MAX, keyState, recordLabel, recordName, searchKey } from "./records.js";
 import { all, cluster, list, loadNamespaces, namespace } from "./server.js";
-import { RESULTS_MAX, keyState, recordLabel, recordName, searchKey } from "./work.js";
 
 const PAGE = 1_000;
 

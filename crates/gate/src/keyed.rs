@@ -97,7 +97,7 @@ pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-
 pub const SCOPE_PREFIX: &str = "gate ";
 
 /// Whether a record only marks the key of a request as used, so that lists leave it out.
-/// `web/work.js` has the same rule.
+/// `web/records.js` has the same rule.
 #[must_use]
 pub fn is_second_record(record: &v1::IdempotencyRecord) -> bool {
     record.scope.starts_with(SCOPE_PREFIX) && record.note.is_empty()

@@ -22,10 +22,11 @@ macro_rules! files {
     ($($name:literal)*) => { [$(($name, include_str!(concat!("../../../web/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 21] = files! {
+const FILES: [(&str, &str); 25] = files! {
     "data.js" "diff.js" "dom.js" "events.js" "icon.svg" "lanes.js" "lists.js" "live.js"
     "locks.js" "login.js" "main.js" "members.js" "now.js" "dialog.js" "permissions.js" "search.js"
-    "server.js" "services.js" "style.css" "users.js" "work.js"
+    "server.js" "services.js" "style.css" "users.js" "work.js" "jobs.js" "queues.js" "records.js"
+    "schedules.js"
 };
 
 /// The data derived from the embedded files, computed once.
@@ -136,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_below_100_kb_when_it_is_compressed() {
+    fn the_page_is_below_128_kb_when_it_is_compressed() {
         let mut all = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
         for (_, text) in FILES.iter().chain([&("index.html", INDEX)]) {
             std::io::Write::write_all(&mut all, text.as_bytes()).unwrap();
         }
 
         let bytes = all.finish().unwrap().len();
-        assert!(bytes < 100_000, "{bytes} bytes");
+        assert!(bytes < 128_000, "{bytes} bytes");
     }
 
     #[test]

@@ -1,0 +1,379 @@
+// Work that is done only once: unfinished records, their decisions, and the search for a key.
+//
+// There may be millions of finished records, so they have no list. The search finds them by key.
+
+import { REASON, bulkButton, button, command, exportButton, shell } from "./dialog.js";
+import { ago, copyButton, facts, h, jobLink, left, link, plural, secret, since, size, state } from "./dom.js";
+import { jobState } from "./jobs.js";
+import { choice, filter, hidden, sortableTable } from "./lists.js";
+import { may } from "./permissions.js";
+import { all, ApiError, batch, get, list } from "./server.js";
+
+const TONES = {
+  running: "held",
+  completed: "done",
+  failed: "over",
+  released: "plain",
+  abandoned: "waiting",
+  skipped: "waiting",
+  "needs-reconcile": "wrong",
+};
+const WORDS = {
+  completed: "done",
+  failed: "failed permanently",
+  released: "can be retried",
+  abandoned: "unknown, will be repeated",
+  skipped: "unknown, counts as done",
+  "needs-reconcile": "needs a decision",
+};
+export const recordState = (record) => [TONES[record.state], WORDS[record.state] ?? record.state];
+
+/** Encodes a record's scope and key, which together identify it, as a single name for URLs. */
+export const recordName = (record) => JSON.stringify([record.scope, record.key]);
+
+/**
+ * Decodes a record's name into scope and key. Tolerates invalid names, because shared URLs are
+ * sometimes truncated.
+ */
+function parseRecordName(name) {
+  try {
+    const [scope, key] = JSON.parse(name);
+    return { scope, key };
+  } catch {
+    return { scope: "", key: name };
+  }
+}
+
+const isStep = (record) => String(record.scope).startsWith("job-steps/");
+
+/** Names a record for people. The key of a step ends with a hash that means nothing to them. */
+export function recordLabel(record) {
+  const { step, key } = record;
+  if (step) return `${step.name} of ${step.job_key || `job ${step.job_id}`} in ${step.queue}`;
+  return isStep(record) ? key.replace(/@\w+$/, "") : key;
+}
+
+export const recordLink = (record) => link("once", recordName(record), recordLabel(record));
+
+/** The gate keeps a second record of most requests, to recognise a retry with other credentials. */
+const isSecondRecord = (record) => record.scope.startsWith("gate ") && !record.note;
+
+/** Why the outcome of a record's work is unknown, for all its undecided attempts. */
+export function unknownReason(record) {
+  const newest = UNKNOWN.includes(record.state) ? [record.reason] : [];
+  const distinct = new Set([...newest, ...(record.earlier?.reasons ?? [])]);
+  const reasons = [...distinct].map((reason) => reason || "its process died or lost contact");
+  if (record.earlier?.has_more_reasons) reasons.push("other errors");
+
+  return reasons.join("; another attempt: ");
+}
+
+/** After this many records, or jobs that need no attention, a list continues in another part. */
+export const PART_SIZE = 1_000;
+
+/** Lists records in an unfinished state, for which the member reads nothing from disk. */
+export async function listRecords({ state, ...query }) {
+  const fields = { ...query, all_scopes: true, state: state || "needs-reconcile" };
+  const { rows, more } = await all("idempotency", fields, "records", undefined, PART_SIZE);
+  return { rows: rows.filter((record) => !isSecondRecord(record)), more };
+}
+
+const SEARCH_PAGES_MAX = 10;
+export const RESULTS_MAX = 50;
+
+/**
+ * Finds the records, jobs and reservations that have a key. Only jobs have a `queue`, and only
+ * reservations a `pool`.
+ */
+export async function searchKey(query) {
+  const rows = (reply) => [
+    ...reply.jobs,
+    ...reply.reservations,
+    ...reply.records.filter((record) => !isSecondRecord(record)),
+  ];
+
+  const found = { rows: [], more: "" };
+  for (let pages = 0; pages < SEARCH_PAGES_MAX && found.rows.length < RESULTS_MAX; pages += 1) {
+    const reply = await list("search", { ...query, after: found.more });
+    found.rows = found.rows.concat(rows(reply));
+    found.more = reply.next;
+    if (!found.more) break;
+  }
+  return found;
+}
+
+export function drawRecords(found, route) {
+  const { key = "" } = route;
+  const { abandoned, skipped, released } = WORDS;
+  const states = { "": "needs a decision", running: "running", abandoned, skipped, released };
+  return [
+    h(
+      "div",
+      { class: "tools" },
+      choice(route, "State", "state", states),
+      filter(route, "Keys that begin with", "key", "once.from"),
+    ),
+
+    sortableTable(route, {
+      id: "once",
+      label: "Unfinished records",
+      ...found,
+      page: "after",
+      matches: (record) => record.key.startsWith(key) || record.step?.job_key.startsWith(key),
+      filtered: `${key && `keys that begin with “${key}”; `}state: ${states[route.state ?? ""]}`,
+      age: "since_ms",
+      actions: (records, selection) => recordActions(records, selection, key !== ""),
+      key: recordName,
+      columns: [
+        ["Key", recordLink, null, recordLabel],
+        ["Scope", (record) => record.scope, "less"],
+        ["Note", (record) => record.note],
+        ["Reason", (record) => record.reason],
+        ["When", (record) => ago(record.since_ms), null, "since_ms"],
+      ],
+      empty: hidden("idempotency") ?? "No records are in this state.",
+    }),
+    found.rows.length ? hidden("idempotency") : null,
+  ];
+}
+
+/** Forgetting a record allows a second charge, so the user must first select keys. */
+function recordActions(records, selection, isFiltered) {
+  const countLabel = plural(records.length, "record");
+  const id = ({ scope, key }) => ({ scope, key });
+  return [
+    exportButton(countLabel, records, "idempotency:get", id, "its result", selection),
+    isFiltered &&
+      bulkButton(`Forget ${countLabel}`, records, {
+        ...selection,
+        title: `Forget ${countLabel}?`,
+        confirmLabel: "Forget",
+        harmful: true,
+        description: "Their work can then be done again. Records changed in the meantime are kept.",
+        fields: { reason: REASON },
+        // Check the state here, because the member only compares the attempt, which may have
+        // finished meanwhile.
+        async precondition(part) {
+          const replies = part.length ? await batch("idempotency:get", part.map(id)) : [];
+          const error = replies.find((reply) => reply.code && reply.code !== "NOT_FOUND");
+          if (error) throw error;
+          return part.filter((record, at) => replies[at].record?.state !== record.state);
+        },
+        call: "idempotency:delete",
+        message: ({ reason }, record) => ({ ...id(record), attempt: record.attempt, reason }),
+        past: "deleted",
+        skipped: "changed in the meantime",
+      }),
+  ];
+}
+
+/** States in which the attempt may or may not have done its work. */
+const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
+
+/** The field of a reconcile request for what the user has entered. */
+function decisionField(decision, { body, type, code }, record) {
+  if (decision === "release") return true;
+
+  if (decision === "fail") {
+    const headers = [
+      { name: "Error-Type", value: type },
+      { name: "Error-Code", value: code },
+    ];
+    return { status: 1, body, headers: headers.filter((header) => header.value) };
+  }
+
+  // A handler branches on the value of its step, so `false` must not reach it as text.
+  const headers = isStep(record) && isJson(body) ? [{ name: "Content-Type", value: "application/json" }] : [];
+  return { body, headers };
+}
+
+function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+function decisionFlags({ body, type, code }) {
+  const flags = { "--body": body, "--error-type": type, "--error-code": code };
+  return Object.entries(flags).flatMap(([flag, value]) => (value ? [flag, value] : []));
+}
+
+/** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
+export function decisions(record, { mayForget } = {}) {
+  const { scope, key, attempt, step } = record;
+  const label = recordLabel(record);
+  const isPermitted = isStep(record) && may("write", "queues");
+  const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
+
+  /** Another user may have decided since the dialog was opened. */
+  const precondition = async () => {
+    const { record: current } = await get("idempotency", { scope, key });
+    if (current.state === record.state) return;
+    const detail = `\`${label}\` is now ${current.state}`;
+    throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
+  };
+
+  const reconcile = (text, decision, more) =>
+    button(text, {
+      title: `${label}: ${text.toLowerCase()}?`,
+      confirmLabel: text,
+      precondition,
+      isPermitted,
+      call: "idempotency:reconcile",
+      message: (input) => ({ scope, key, attempt, [decision]: decisionField(decision, input, record) }),
+      shell: (input) =>
+        step
+          ? command(
+              "job reconcile",
+              [`--step=${step.name}`, "--token", attempt, ...decisionFlags(input)],
+              [step.job_id, decision],
+            )
+          : command("once reconcile", [...flags, ...decisionFlags(input)], [key, decision]),
+      ...more,
+    });
+
+  return h(
+    "div",
+    { class: "buttons" },
+    UNKNOWN.includes(record.state)
+      ? [
+          reconcile("It was done", "complete", {
+            description: "Later callers get this result, and the work is not repeated.",
+            fields: { body: { label: "Result", required: false } },
+          }),
+          reconcile("It was not done", "release", {
+            description: isStep(record)
+              ? "The job runs the step again, or its cleanup learns that it had no effect. Be sure that it was not done."
+              : "This releases the key, so the next caller does the work. If it was done after all, it happens twice.",
+          }),
+          isStep(record) &&
+            reconcile("It has failed", "fail", {
+              description: "The job's handler gets this failure, as for a declined card. The work is not repeated.",
+              fields: {
+                body: { label: "Message", required: false },
+                type: { label: "Error type", required: false },
+                code: { label: "Error code", required: false },
+              },
+            }),
+        ]
+      : null,
+
+    mayForget &&
+      button("Forget it", {
+        title: `Forget ${label}?`,
+        confirmLabel: "Forget it",
+        harmful: true,
+        closesDetails: true,
+        description: "The record is deleted, so the work can be done again.",
+        fields: { reason: REASON },
+        precondition,
+        call: "idempotency:delete",
+        message: ({ reason }) => ({ scope, key, attempt, reason }),
+        shell: ({ reason }) => command("once delete", [...flags, "--reason", reason || "…"], [key]),
+      }),
+  );
+}
+
+function result({ body, body_bytes: bytes, not_retained: lost }) {
+  if (!lost) return secret(body, bytes, "result");
+  return Number(lost.size) ? `${size(lost.size)}, not stored` : "not stored";
+}
+
+const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key, `${key.slice(0, 12)}…`)];
+
+export const once = {
+  title: "Done once",
+  displayName: (name) => recordLabel(parseRecordName(name)),
+  async load({ name }) {
+    const { record } = await get("idempotency", parseRecordName(name));
+    const { step } = record;
+    if (step) return { record, job: { id: step.job_id, key: step.job_key || undefined, queue: step.queue } };
+
+    // A finished step does not name its job, but its key ends with the job's effect key.
+    const key = record.key.match(/@([^@]+)$/)?.[1];
+    const found = key && (await searchKey({ key }).catch(() => null));
+    return { record, job: found?.rows.find((row) => row.queue && row.effect_key === key) };
+  },
+  draw({ record, job }) {
+    return [
+      h("p", { class: "lead" }, state(...recordState(record))),
+      record.state === "needs-reconcile"
+        ? h(
+            "p",
+            {},
+            record.on_unknown === "RETRY" && !record.step && "No retry has come. ",
+            "The outcome is unknown. Find out whether the work was done, and decide:",
+          )
+        : null,
+      decisions(record, { mayForget: true }),
+
+      facts([
+        [UNKNOWN.includes(record.state) ? "Unknown because" : "Earlier outcome unknown", unknownReason(record)],
+        ["Step of", job && [jobLink(job), " in ", link("queue", job.queue)]],
+        ["Scope", record.scope],
+        ["Note", record.note],
+        ["Decided by", record.decided_by === "" ? "an anonymous user" : record.decided_by],
+        ["Token", copyButton(record.attempt)],
+        ["Attempt", record.attempt_no],
+        ["First attempt", ago(record.first_seen_ms)],
+        [record.result ? "Finished" : "Last attempt", ago(record.since_ms)],
+        [
+          record.state === "running" ? "Lease" : "Stored",
+          Number(record.remaining_ms) ? left(record.remaining_ms) : "until you decide",
+        ],
+        ["Status", record.result?.status || ""],
+        ["Result", record.result && result(record.result)],
+        effectKey(record),
+      ]),
+      shell(
+        record.step
+          ? command("job get", [], [job.id])
+          : command("once get", record.scope ? ["--scope", record.scope] : [], [record.key]),
+      ),
+    ];
+  },
+};
+
+/** The state of anything that `searchKey` returns. */
+export function keyState(row) {
+  if (row.queue) return jobState(row.state);
+  return row.pool
+    ? state({ held: "held", confirmed: "done" }[row.state] ?? "over", row.state)
+    : state(...recordState(row));
+}
+
+/** The first sentence about a job or a reservation. */
+export function lead(row, parent, isOpen) {
+  const time = isOpen ? ["for ", since(row.since_ms)] : ago(row.since_ms);
+  return h("p", { class: "lead" }, keyState(row), " ", time, " in ", link(parent, row[parent]), ".");
+}
+
+/**
+ * A view of what only the search returns: a reservation, or a job whose details have expired. It is
+ * named like a record, with its `parent` (a pool or a queue) as the scope.
+ */
+export const keyView = (title, parent) => ({
+  title,
+  displayName: once.displayName,
+  async load({ name }) {
+    const { scope, key } = parseRecordName(name);
+    const { rows } = await searchKey({ key });
+    const row = rows.find((row) => row[parent] === scope);
+    if (!row) throw new ApiError({ title: "Not found", detail: "The key may have expired." });
+    return { ...row, key };
+  },
+  draw: (row) => [
+    lead(row, parent, row.state === "held"),
+    facts([
+      ["Job", row.details_expired ? `${row.id}. Its details have expired.` : row.id && link("job", row.id)],
+      ["Units", row.quantity],
+      ["Token", row.pool && copyButton(row.token)],
+      [row.state === "held" ? "Lease" : "Stored", left(row.remaining_ms)],
+      effectKey(row),
+    ]),
+    shell(command("find", [], [row.key])),
+  ],
+});
