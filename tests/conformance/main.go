@@ -1,7 +1,7 @@
 // Command conformance checks that a client of Tenure keeps the promises of all clients, in any
 // language.
 //
-//	conformance [-client NAME=COMMAND]... [-only RE] [-tier T] [-list] [-table FILE] [-selfcheck]
+//	conformance [-client NAME=COMMAND]... [-only RE] [-tier T] [-list] [-strict] [-selfcheck]
 //	conformance [-client NAME=COMMAND]... -generate [-seed N] [-seeds N] [-faults KINDS] [-selfcheck]
 //	conformance [-client NAME=COMMAND]... -replay FILE
 //	conformance [-client NAME=COMMAND]... -replicas [-rounds N] [-faults KINDS] [-selfcheck]
@@ -51,8 +51,8 @@ func main() {
 	only := flag.String("only", "", "run only scenarios whose name matches this `regular expression`")
 	flag.StringVar(&o.tier, "tier", "", "run only this `tier`: second has the expensive scenarios, and first the others")
 	list := flag.Bool("list", false, "list the scenarios without running them")
-	flag.StringVar(&o.table, "table", "", "compare the table in this `file` with the results; with UPDATE=1, write it")
-	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected; with -table, beside the scenarios")
+	flag.BoolVar(&o.isStrict, "strict", false, "fail if a client lacks a call that a scenario needs")
+	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected; with -strict, beside the scenarios")
 	flag.IntVar(&o.parallel, "parallel", 0, fmt.Sprintf("the number of scenarios that run at the same time (default %d; with -generate, %d)", parallelScenarios, parallelTrials))
 	flag.BoolVar(&o.generate.isOn, "generate", false, "run generated handlers and faults instead of the written scenarios")
 	flag.Uint64Var(&o.generate.seed, "seed", 0, "with -generate, start at this seed")
@@ -75,7 +75,7 @@ func main() {
 
 type options struct {
 	clients   []client
-	table     string
+	isStrict  bool
 	tier      string
 	selfcheck bool
 	parallel  int
@@ -165,7 +165,7 @@ func run(o options, only string, list bool) (bool, error) {
 	if o.selfcheck {
 		group.Go(func() { passed, failed, err = selfcheck(o, all, pattern) })
 	}
-	if !o.selfcheck || o.table != "" {
+	if !o.selfcheck || o.isStrict {
 		verdicts = playAll(o, chosen)
 	}
 	if group.Wait(); err != nil {
@@ -177,12 +177,8 @@ func run(o options, only string, list bool) (bool, error) {
 			passed++
 		case !errors.Is(it.err, errUnsupported):
 			failed++
-		}
-	}
-	// Only a run of whole tiers can be compared with the table.
-	if o.table != "" && only == "" {
-		if err := compareTable(o.table, table(o.clients, all, verdicts)); err != nil {
-			fmt.Printf("FAIL the table of the clients\nrepeat: -table %s\n  %v\n", o.table, err)
+		case o.isStrict:
+			fmt.Printf("FAIL %s: %s lacks a call, which -strict does not allow\n", it.scenario, o.clients[it.client].Name)
 			failed++
 		}
 	}

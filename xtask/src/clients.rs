@@ -48,12 +48,8 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 
 /// The conformance scenarios for our clients. `-selfcheck` injects bugs into a client, which the
 /// scenarios must detect.
-pub(crate) const CONFORMANCE: Suite = suite(
-    "own-clients/conformance",
-    &[GO, PYTHON, NODE],
-    "-selfcheck -table ../docs/reference/conformance.md",
-    conformance,
-);
+pub(crate) const CONFORMANCE: Suite =
+    suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -strict", conformance);
 
 /// Generated handlers under a deployment, an outage of the server, and one of the record store.
 pub(crate) const HANDLERS: Suite = suite(

@@ -101,7 +101,7 @@ impl Tier {
             clients::PYTHON_CLIENT.with_more_args("--ignore-glob=*", SLOW_PYTHON_TESTS),
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
-            clients::CONFORMANCE.with_args("-tier first -table ../docs/reference/conformance.md"),
+            clients::CONFORMANCE.with_args("-tier first -strict"),
             clients::HANDLERS.with_args("-seed 1 -seeds 1 -parallel 2"),
             clients::MISHAPS.with_args("--sample"),
             clients::BILLING,
@@ -129,8 +129,7 @@ impl Tier {
                 clients::HANDLERS.with_args("-seed 2 -seeds 2 -parallel 2"),
                 clients::REPLICAS,
                 clients::DISCOVERY,
-                clients::CONFORMANCE
-                    .with_args("-tier second -selfcheck -table ../docs/reference/conformance.md"),
+                clients::CONFORMANCE.with_args("-tier second -selfcheck -strict"),
             ],
             &[
                 clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS),
