@@ -243,6 +243,9 @@ func EffectKey(ctx context.Context) string {
 // has reported success, the outcome is unknown, and no retry gets that success. Bodies up to 16 MiB
 // can be compared even if other middleware has read them, unless that middleware also sets the key.
 // Responses of routes without Idempotent are passed on as they are written.
+//
+// Without it, a commit that fails in outer middleware goes unnoticed. Behind middleware that has
+// read the body or buffers the response, requests then get 500, and do not run.
 func WrapServer(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if isSafe(r.Method) || wrappedOf(r) != nil {

@@ -251,7 +251,8 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
             does not prove that nothing was done: use `job.effect_key` or `job.token`.
         grace: how many seconds running jobs may continue when the worker is interrupted. After
             half of that, a job with a stored step is handed over to another worker before its next
-            step. A handler that is still running at the end uses an attempt.
+            step, unless it has an unconfirmed reservation or `max_attempts=1`. A handler that is
+            still running at the end uses an attempt.
         on_error: called with each exception of the handler and its job, for an error tracker.
         """
         return self._worker(
@@ -521,6 +522,9 @@ class Client(ClientBase[Lock, Worker]):
         renew: with `False`, the hold expires after `ttl`, like a cart that `Pool.confirm` sells
             later. Otherwise it is renewed until its block ends. Without a block, that is until the
             program drops it, or its job's handler ends.
+
+        An exception in the block cancels a hold. If the block ends without `confirm` or `cancel`,
+        the units stay taken, and `InvalidError` is raised.
         """
         fields = key_fields(key, key_retention)
         flow = _reservations.reserve(

@@ -64,7 +64,9 @@ export interface WorkerOptions {
    *
    * In its second half, a job is handed over to another worker between two steps, without using an
    * attempt. A handler that holds a lock continues while there is time for its longest step so far.
-   * A handler that is interrupted at the end of the period uses an attempt.
+   * A job is not handed over before its first step is stored, while it has an unconfirmed
+   * reservation, or with `maxAttempts: 1`. A handler that is interrupted at the end of the period
+   * uses an attempt.
    */
   grace?: Duration | undefined;
   /**

@@ -23,7 +23,9 @@ const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() }
  * errors of stripe-node, whose retries cannot be turned off.
  *
  * Turn off the library's own retries and redirects, because they hide earlier requests. For the
- * same reason, never retry this call inside the work.
+ * same reason, never retry this call inside the work. An error does not count if it shows an
+ * earlier try or a redirect, as those of axios, got and the AWS SDK can. With `fetch`, node-fetch,
+ * ky and superagent, a failed connection after a redirect looks like a refusal.
  */
 export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>, ...surplus: []): Promise<T> {
   refuseSurplus("retryableIfRefused", surplus, "give only the function that makes the call");

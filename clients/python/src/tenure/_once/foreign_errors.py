@@ -131,7 +131,13 @@ def retryable_if_refused() -> _RefusalBlock:
     aiohttp. Wrap only the call that has the effect, and only if the work has had no effect before
     it. The block may `await`.
 
-    Never retry the block inside the work: a refusal says nothing about an earlier try.
+    Never retry the block inside the work: a refusal says nothing about an earlier try. For the same
+    reason, turn off the library's own retries and redirects. An SDK's error for a 429 does not show
+    them, so it counts as a refusal even after one.
+
+    An error of `urllib`, `urllib3`, `requests`, `httpx` or `aiohttp` counts only if its response or
+    traceback shows that it is about the first request. To simulate a refusal in a test, raise
+    `ConnectionRefusedError`.
     """
     return _RefusalBlock()
 

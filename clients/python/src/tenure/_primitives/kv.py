@@ -235,7 +235,7 @@ class Transaction:
         booked = client.transaction(booking)
 
     Its methods return the transaction itself. `require`, `compare`, `then` and `otherwise` accept
-    everything else that the HTTP API has (docs/guides/http/transactions.md).
+    everything else that the HTTP API has (docs/reference/api/txns.md).
     """
 
     def __init__(self) -> None:
