@@ -1,6 +1,14 @@
 #!/bin/sh
 # Two workers, one lock, and a freeze at the worst moment. Needs `tenure` on the PATH, or
 # TENURE=/path/to/tenure. Starts its own server on a free port, and removes it at the end.
+#
+# `job.sh` writes its result twice: carelessly, and with the fencing token of its lock. Worker A is
+# frozen together with its `tenure lock`, like a virtual machine that is paused, so worker B takes
+# over. Then A's script wakes up. Its careless write destroys B's result, and its guarded write is
+# refused.
+#
+# The script wakes up before `tenure lock` on purpose. On a real machine, either may be first, so it
+# is not enough to stop the command: the server must check the token.
 set -eu
 TENURE=${TENURE:-tenure}
 export TENURE

@@ -13,15 +13,15 @@ SOURCES = {
     "python": "clients/python/recipes/*.py",
     "typescript": "clients/typescript/recipes/*.js",
     "go": "clients/go/recipes/*/main.go",
-    "shell": "docs/recipes/*.md",
+    "shell": "examples/shell/*/demo.sh",
 }
 
 
 @dataclasses.dataclass
 class Recipe:
-    # LANGUAGE/RECIPE, with `:VARIANT` for the second recipe of a page.
+    # LANGUAGE/RECIPE, with `:VARIANT` for the second recipe of a demo.
     name: str
-    # The arguments of the program. For the shell, a command that is printed on the page,
+    # The arguments of the program. For the shell, a command of the demo or of its crontab,
     # where `...` is any text.
     command: str = ""
     # Whether the recipe assumes a provider that has one effect for each idempotency key.
@@ -35,7 +35,7 @@ class Recipe:
     table: str = ""
     sqlite_table: str = ""
     counter: str = ""
-    # The script of a page that simulates the provider.
+    # The script of a demo that simulates the provider.
     script: str = ""
     # A pattern for the mishaps that cannot happen, and the reason.
     without: tuple = ()
@@ -51,9 +51,8 @@ class Recipe:
     def __post_init__(self):
         self.language, self.stem = re.split("[/:]", self.name)[:2]
         self.source = ROOT / (self.file or SOURCES[self.language].replace("*", self.stem))
-        readme = ROOT / f"clients/{self.language}/recipes/README.md"
-        self.page = (self.source if self.language == "shell" else readme).read_text()
-        self.schema = ";".join(re.findall(r"create table \w+ \([^)]*\)", self.page))
+        directory = self.source.parent if self.language == "shell" else ROOT / f"clients/{self.language}/recipes"
+        self.schema_file = directory / "schema.sql"
         # Seconds that outlast the recipe's leases and time limits. A client's attempt has 15 s.
         # Holds, jobs, the gate and `tenure once` have limits of about a minute.
         self.long_wait = 70 if self.pool or self.queue or self.language == "shell" else 20
@@ -77,14 +76,19 @@ class Recipe:
             return f"node {self.source.name} {self.command}"
         if self.language == "go":
             return f"{self.build_go(directory)} {self.command}"
-        for name, text in re.findall(r"^cat > (\S+) <<'EOF'\n(.*?)^EOF$", self.page, re.M | re.S):
+        return self.install_shell(directory)
+
+    def install_shell(self, directory):
+        texts = {file.name: re.sub(r"(?m)^#.*\n", "", file.read_text()) for file in self.source.parent.iterdir()}
+        for name, text in texts.items():
             if name == self.script:
                 key = re.search(r"\$TENURE_\w*KEY|\$1|$", text)[0]
                 text = f'exec curl -fsS -X POST "$PROVIDER/effect?{key}"'
             (directory / name).write_text(text)
-        page = self.page.replace("\\\n", "")
-        printed = re.search(re.escape(self.command).replace(r"\.\.\.", ".*"), page)
-        assert printed, f"{self.source} does not print `{self.command}`"
+
+        commands = (texts["demo.sh"] + texts.get("crontab", "")).replace("\\\n", "")
+        printed = re.search(re.escape(self.command).replace(r"\.\.\.", ".*"), commands)
+        assert printed, f"{self.source} does not run `{self.command}`"
         return printed[0].replace("http://127.0.0.1:8000", "$PROVIDER").replace(":8080", ":$PORT")
 
     def build_go(self, directory):
@@ -243,7 +247,7 @@ RECIPES = [
     Recipe("shell/worker-pool", "tenure queue work news sh send.sh", queue="news", script="mail.sh"),
 ]
 EXCLUDED = {
-    "python/shop|typescript/provider|shell/README": "is not a recipe",
+    "python/shop|typescript/provider": "is not a recipe",
     ".*/(live.settings|front.end)": "only reads",
     ".*/service.instance": "only registers itself, which may be repeated",
     ".*/(one.leader|leader.postgres|lead.safely|nightly-job)": "promises one holder at a time, and may run again",
@@ -256,6 +260,6 @@ EXCLUDED = {
 def check_that_all_are_known():
     for language, pattern in SOURCES.items():
         for file in ROOT.glob(pattern):
-            name = f"{language}/{file.parent.name if language == 'go' else file.stem}"
+            name = f"{language}/{file.parent.name if language in ('go', 'shell') else file.stem}"
             is_known = any(re.fullmatch(it, name) for it in [*EXCLUDED, *(it.name for it in RECIPES)])
             assert is_known, f"add {name} to RECIPES or EXCLUDED in {__file__}"

@@ -141,13 +141,14 @@ class Cell(contextlib.ExitStack):
         if recipe.sqlite_table:
             database = sqlite3.connect(self.directory / "shop.db", timeout=LIMIT)
             self.database = self.enter_context(contextlib.closing(database))
-            self.database.executescript(recipe.schema)
+            self.database.executescript(recipe.schema_file.read_text())
         if recipe.table:
             server = self.enter_context(psycopg.connect(dbname="postgres", autocommit=True))
             server.execute(f"create database cell{self.port}")
             self.callback(server.execute, f"drop database cell{self.port} with (force)")
             self.database = self.enter_context(psycopg.connect(dbname=f"cell{self.port}", autocommit=True))
-            self.database.execute(f"""{recipe.schema}; create constraint trigger mishap after insert on {recipe.table}
+            self.database.execute(recipe.schema_file.read_text())
+            self.database.execute(f"""create constraint trigger mishap after insert on {recipe.table}
                 initially deferred for each row execute function ask_provider('{self.provider.url}')""")
         self.start_service()
 

@@ -1,4 +1,4 @@
-// Package recipes runs the programs of the cookbook and kills or freezes them in the middle.
+// Package recipes runs the programs in this directory, and kills or freezes them in the middle.
 package recipes
 
 import (
@@ -489,17 +489,15 @@ func TestWikiPage(t *testing.T) {
 	}
 }
 
-// The cookbook contains the exact programs, and they are short.
-func TestTheCookbookHasThePrograms(t *testing.T) {
-	book, err := os.ReadFile("README.md")
-	check(t, err)
+func TestEachProgramIsShortAndSaysHowToRunIt(t *testing.T) {
 	programs, err := filepath.Glob("*/main.go")
 	check(t, err)
 	for _, path := range programs {
 		program, err := os.ReadFile(path)
 		check(t, err)
-		if !bytes.Contains(book, append([]byte("```go\n"), program...)) {
-			t.Errorf("README.md does not contain %s: copy it", path)
+		header, _, _ := bytes.Cut(program, []byte("package main"))
+		if !bytes.Contains(header, []byte("go run .")) {
+			t.Errorf("the comment at the top of %s does not say how to run it", path)
 		}
 		_, body, _ := strings.Cut(string(program), "\n)\n")
 		count := 0

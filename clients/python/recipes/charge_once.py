@@ -1,3 +1,10 @@
+# Charges an order once, at a provider with idempotency keys.
+#
+#     python charge_once.py 43
+#
+# If it is killed in the middle, start it again. It calls the provider a second time with the same
+# effect key, so the provider charges once.
+
 import sys
 
 import tenure

@@ -1,3 +1,11 @@
+# Charges an order once, at a provider that can only look a charge up.
+#
+#     python charge_settled.py 44
+#
+# If it is killed in the middle, start it again. `settle` finds the receipt, so the work does not
+# run again. Without a receipt, the call fails for two minutes, and then charges the card. That
+# limit must exceed the time for which your provider can work on a request.
+
 import sys
 
 import tenure

@@ -1,3 +1,12 @@
+# An endpoint that charges once, however often a phone repeats its request.
+#
+#     gunicorn charge_web:app --threads 8
+#     curl -d '' -H 'X-User: ann' -H 'Idempotency-Key: 8f14e45f' localhost:8000/orders/43/charge
+#
+# If it is killed during a charge, the next retry asks the provider for the receipt, and gets 409
+# until that is known. The provider gets the effect key and not the customer's key, because two
+# customers may choose the same one.
+
 import flask
 import tenure
 from shop import charge, find_receipt

@@ -1,3 +1,13 @@
+# Takes the stock, charges a card and enqueues a receipt, each in a step.
+#
+#     tenure pool create lamps 3
+#     python checkout.py & python worker_pool.py &
+#     tenure queue put checkouts '{"order": "48"}' --key order-48
+#     tenure job result --queue checkouts --key order-48 --wait 10s
+#
+# If it is killed in the middle, the next worker gets the values of the finished steps, and
+# continues. No one pays without getting the item, and no stock is lost.
+
 import tenure
 from shop import CardError, pay
 

@@ -1,3 +1,10 @@
+# Runs the nightly report once, although three machines have it in their crontab.
+#
+#     python cron_once.py
+#
+# If it is killed in the middle, another machine writes the report after 15 seconds. The effect key
+# names the report, so the second one replaces the first.
+
 import datetime
 
 import tenure

@@ -1,3 +1,13 @@
+# Writes the nightly total to PostgreSQL once, although three machines have it in their crontab.
+#
+#     tenure guard sql postgres | psql && psql -f schema.sql
+#     psql -c 'insert into sale values (100)' -c "select tenure_protect('report', 'report')"
+#     python cron_once_postgres.py
+#
+# If it is frozen in the middle, another machine takes over, and the database refuses the first
+# one's token. The first fence comes before the read, so that no earlier run can write afterwards.
+# If it is killed after its write, `tenure_once` prevents a second row.
+
 import datetime
 
 import psycopg

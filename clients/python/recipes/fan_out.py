@@ -1,3 +1,14 @@
+# Bills each invoice of a month in its own job, and continues when all of them are paid.
+#
+#     sqlite3 shop.db < schema.sql
+#     sqlite3 shop.db "insert into invoice (id, month) values ('ada-01', '2027-01')"
+#     python fan_out.py &
+#     tenure queue put months 2027-01 --key 2027-01
+#
+# If it is killed in the middle, the next worker repeats the fan-out, and the keys prevent a second
+# job for an invoice. The deadline is a step's value, so no restart moves it. A dead job leaves its
+# invoice unpaid, so the join then waits until that deadline.
+
 import sqlite3
 import time
 

@@ -1,3 +1,10 @@
+# Writes a result under a lock.
+#
+#     python lead_safely.py ann
+#
+# If it is frozen in the middle, another machine gets the lock after 15 seconds, and the first one's
+# write is refused when it wakes up.
+
 import sys
 
 import tenure

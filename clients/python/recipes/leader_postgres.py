@@ -1,3 +1,12 @@
+# Lets one machine at a time set the prices in PostgreSQL.
+#
+#     tenure guard sql postgres | psql && psql -f schema.sql
+#     psql -c 'insert into prices values (100)' -c "select tenure_protect('prices', 'pricing')"
+#     python leader_postgres.py
+#
+# If it is frozen in the middle, the database refuses its token when it wakes up, and it campaigns
+# again.
+
 import logging
 
 import psycopg

@@ -1,3 +1,10 @@
+# Runs a scheduler on one machine at a time.
+#
+#     python one_leader.py ann:8080 &
+#     python one_leader.py bob:8080 &
+#
+# If it is killed, the next candidate leads after 15 seconds, or at once after SIGTERM.
+
 import sys
 
 import tenure

@@ -1,3 +1,10 @@
+# Edits a page that others edit too, without losing a change.
+#
+#     python wiki_page.py
+#
+# If it is killed in the middle, nothing is stored, and no one has had to wait. If two people save,
+# the second one gets an error, and can read the page again.
+
 import sys
 
 import tenure

@@ -1,3 +1,13 @@
+// An endpoint that charges once, however often an app repeats its request.
+//
+//     node charge-once.js &
+//     curl localhost:8000/charges -H 'user: ann' -H 'Idempotency-Key: order-1' \
+//       -H 'Content-Type: application/json' -d '{"card": "4242"}'
+//
+// If it is killed during a charge, the next retry asks the provider for the receipt, and gets 409
+// until that is known. The provider gets the effect key and not the customer's key, because two
+// customers may choose the same one.
+
 import express from "express";
 import { Client, effectKey, retryableIfRefused } from "tenure-client";
 import { charge, findReceipt } from "./provider.js";

@@ -1,3 +1,6 @@
+// Calls the instances of `service-instance.js`. It follows their list, so a request needs no
+// lookup, and the last list stays during an outage.
+
 import { createServer } from "node:http";
 import { Client, pickInstance } from "tenure-client";
 

@@ -1,3 +1,12 @@
+// Sells the last seat to one of many customers.
+//
+//     tenure pool create concert 1
+//     node last-seat.js order-47
+//
+// If it is killed in the middle, repeat the order. It keeps its seat, and the provider recognises
+// the effect key. A confirmed seat never expires, so if no one repeats the order, look up its
+// charge, and give the seat back if there is none.
+
 import { Client } from "tenure-client";
 import { CardError, pay } from "./provider.js";
 

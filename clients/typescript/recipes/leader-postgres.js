@@ -1,3 +1,14 @@
+// Lets one machine at a time set the prices in PostgreSQL.
+//
+//     tenure guard sql postgres | psql && psql -f schema.sql
+//     psql -c 'insert into prices values (100)' -c "select tenure_protect('prices', 'pricing')"
+//     node leader-postgres.js
+//
+// If it is frozen in the middle, the database refuses its token when it wakes up, and it campaigns
+// again.
+//
+// With a pool, take one connection with `pool.connect()`, and listen for `error` on both.
+
 import { setTimeout as sleep } from "node:timers/promises";
 import pg from "pg";
 import { Client, stopSignal } from "tenure-client";

@@ -1,3 +1,10 @@
+// Follows a limit that changes without a restart.
+//
+//     node live-settings.js &
+//     tenure config put app/limits '{"rate": 100}'
+//
+// If it is killed, it starts with the newest value, or during an outage with the one in its file.
+
 import { createServer } from "node:http";
 import { Client } from "tenure-client";
 

@@ -1,3 +1,10 @@
+// Makes the nightly report on one machine at a time.
+//
+//     node nightly-job.js ann
+//
+// If it is killed, another machine gets the lock after 15 seconds, or at once after SIGTERM. If it
+// was only frozen, its write is refused when it wakes up.
+
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, stopSignal } from "tenure-client";
 

@@ -1,3 +1,9 @@
+// Runs a scheduler on one machine at a time.
+//
+//     node one-leader.js
+//
+// If it is killed, the next candidate leads after 15 seconds, or at once after SIGTERM.
+
 import { appendFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, stopSignal } from "tenure-client";

@@ -1,3 +1,6 @@
+// Simulates the other systems of all recipes, such as the payment provider. Give your real calls a
+// timeout.
+
 import { appendFileSync, readFileSync, writeFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 

@@ -1,3 +1,8 @@
+// An instance of a service, which `front-end.js` calls. To stop, it deregisters first, and keeps
+// serving until its callers have noticed.
+//
+// If it is killed, it stays in the list for up to 15 seconds.
+
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";

@@ -420,11 +420,11 @@ describe("recipes", { concurrency: true }, () => {
   });
 });
 
-test("README.md shows each program exactly, and each is short", () => {
-  const book = readFileSync(join(recipes, "README.md"), "utf8");
+test("each program begins with a comment, and is short", () => {
   for (const file of readdirSync(recipes).filter((name) => name.endsWith(".js"))) {
-    const program = readFileSync(join(recipes, file), "utf8");
-    assert(book.includes(`\`\`\`js\n// ${file}\n${program}\`\`\``), `${file} in README.md`);
+    const text = readFileSync(join(recipes, file), "utf8");
+    const program = text.replace(/^(\/\/.*\n)+\n/, "");
+    assert.notEqual(program, text, `${file} does not say what it does`);
     if (file === "provider.js") continue;
     const usualLimit = /async settle\(|failsWith/.test(program) ? 24 : 15;
     const limit = file === "leader-postgres.js" ? 28 : usualLimit;

@@ -335,20 +335,16 @@ fn a_mounted_file_is_refused_with_advice() {
     }
 }
 
-/// The script in docs/guides/guards-objects.md, used together with this library.
+/// The script for machines without `tenure`, used together with this library.
 #[test]
 #[ignore = "needs flock"]
-fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
-    let page = fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/guards-objects.md"),
-    )
-    .unwrap();
-    let (_, script) = page.split_once("```sh\n# publish.sh\n").unwrap();
-    let (script, _) = script.split_once("```").unwrap();
+fn the_shell_script_keeps_to_the_same_fence() {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/shell/publish.sh");
     let guarded = Guarded::new();
     let publish = |token: &str| {
         let mut shell = Command::new("sh")
-            .args(["-c", script, "publish.sh", "report"])
+            .arg(&script)
+            .arg("report")
             .current_dir(guarded.directory.path())
             .env("TENURE_TOKEN", token)
             .stdin(Stdio::piped())

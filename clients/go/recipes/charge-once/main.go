@@ -1,3 +1,10 @@
+// Charges an order once, at a provider that can only look a charge up.
+//
+//	go run . 43
+//
+// If it is killed in the middle, start it again. askProvider finds the receipt, so the work does
+// not run again. Without a receipt, the call fails for two minutes, and then charges the card. That
+// limit must exceed the time for which your provider can work on a request.
 package main
 
 import (

@@ -1,3 +1,11 @@
+// Charges orders in the background.
+//
+//	tenure queue put charges 43 --key order-43
+//	go run .
+//
+// If it is killed in the middle, the job runs again with the same effect key, so the provider
+// charges once. Providers forget their keys, often after 24 hours, so look the charge up before you
+// redrive an older job.
 package main
 
 import (

@@ -1,3 +1,13 @@
+// Writes the nightly total to PostgreSQL once, although three machines have it in their crontab.
+//
+//	tenure guard sql postgres | psql "$DATABASE_URL"
+//	psql -f ../schema.sql "$DATABASE_URL"
+//	psql -c "select tenure_protect('report', 'report')" "$DATABASE_URL"
+//	go run . "$(date +%F)"
+//
+// If it is frozen in the middle, another machine takes over, and the database refuses the first
+// one's token. The first fence comes before the read, so that no earlier run can write afterwards.
+// If it is killed after its write, `tenure_once` prevents a second row.
 package main
 
 import (

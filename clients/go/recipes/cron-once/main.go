@@ -1,3 +1,9 @@
+// Runs the nightly report once, although three machines have it in their crontab.
+//
+//	go run . "$(date +%F)"
+//
+// If it is killed in the middle, another machine writes the report after 15 seconds. The effect key
+// names the report, so the second one replaces the first.
 package main
 
 import (

@@ -1,3 +1,11 @@
+// Sells the last seat to one of many customers.
+//
+//	tenure pool create concert 1
+//	go run . order-43
+//
+// If it is killed in the middle, repeat the order. It keeps its seat, and the provider recognises
+// the effect key. A confirmed seat never expires, so if no one repeats the order, look up its
+// charge, and give the seat back if there is none.
 package main
 
 import (

@@ -1,3 +1,10 @@
+// Writes a key only while it leads.
+//
+//	go run . ann &
+//	go run . bob
+//
+// If it is frozen in the middle, its write is refused when it wakes up, because a write with the
+// work's context requires the lead.
 package main
 
 import (

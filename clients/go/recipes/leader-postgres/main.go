@@ -1,3 +1,13 @@
+// Lets one machine at a time set the prices in PostgreSQL.
+//
+//	tenure guard sql postgres | psql "$DATABASE_URL"
+//	psql -f ../schema.sql "$DATABASE_URL"
+//	psql -c 'insert into prices values (100)' "$DATABASE_URL"
+//	psql -c "select tenure_protect('prices', 'pricing')" "$DATABASE_URL"
+//	go run .
+//
+// If it is frozen in the middle, the database refuses its token when it wakes up, and it campaigns
+// again.
 package main
 
 import (

@@ -1,3 +1,9 @@
+// Follows a limit that changes without a restart.
+//
+//	go run . &
+//	tenure config put app/limits '{"rate": 200}'
+//
+// If it is killed, it starts with the newest value, or during an outage with the one in its file.
 package main
 
 import (

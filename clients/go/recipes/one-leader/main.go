@@ -1,3 +1,9 @@
+// Runs a scheduler on one machine at a time.
+//
+//	go run . ann &
+//	go run . bob
+//
+// If it is killed, the next candidate leads after 15 seconds, or at once after SIGTERM.
 package main
 
 import (

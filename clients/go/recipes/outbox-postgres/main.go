@@ -1,3 +1,12 @@
+// Adds a job only if its database transaction commits.
+//
+//	tenure guard sql postgres | psql "$DATABASE_URL"
+//	psql -f ../schema.sql "$DATABASE_URL"
+//	tenure relay --database "$DATABASE_URL" &
+//	go run . 43
+//
+// If it is killed before the commit, there is neither a row nor a job. After the commit, the job
+// reaches its queue even if the relay or Tenure is down for a while.
 package main
 
 import (

@@ -235,7 +235,7 @@ func TestTheGuideWithDatabaseSQL(t *testing.T) {
 	f.wantsShipment("sql-1")
 }
 
-func TestTheGuideWithPgx(t *testing.T) {
+func TestAnOrderWithPgxIsShipped(t *testing.T) {
 	f := start(t)
 	pool, err := pgxpool.New(t.Context(), os.Getenv("DATABASE_URL"))
 	check(t, err)

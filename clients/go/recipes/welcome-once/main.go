@@ -1,3 +1,10 @@
+// Gives a new customer a credit once, although the job may be delivered twice.
+//
+//	tenure queue put customers ada
+//	go run .
+//
+// If it is killed in the middle, the job is delivered again and changes nothing, because one
+// transaction has stored both the credit and its key.
 package main
 
 import (

@@ -1,3 +1,10 @@
+// Edits a page that others edit too, without losing a change.
+//
+//	tenure put wiki/home Welcome.
+//	go run . Ann
+//
+// If it is frozen in the middle and another editor saves, its change is refused with ErrConflict,
+// and it reads the page again.
 package main
 
 import (

@@ -1,3 +1,10 @@
+// Sends mails from a queue, and never sends one twice.
+//
+//	tenure queue put mails ada@example.org
+//	go run .
+//
+// If it is killed in the middle, the mail has an unknown outcome, so the job needs a decision. If
+// the mail server refuses the mail, the job is retried.
 package main
 
 import (

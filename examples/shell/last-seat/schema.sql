@@ -1,0 +1,1 @@
+create table concert (id bigint primary key, free int, version int);

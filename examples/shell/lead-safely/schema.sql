@@ -1,0 +1,1 @@
+create table leader (name text, address text);

@@ -1,0 +1,1 @@
+create table credit (customer text, cents int);

@@ -1,0 +1,5 @@
+# With `skip`, a mail counts as sent if its worker dies: it may be lost, but is never sent twice.
+# With `retry`, it may be sent twice, but is never lost. With `ask`, it needs a decision.
+read -r address
+tenure once "$TENURE_QUEUE=$address" --ttl "${ttl:-1m}" --wait 1m \
+  --on-unknown skip sh mail.sh "$address"
