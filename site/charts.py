@@ -363,7 +363,6 @@ def files():
     page = (DOCS / "performance.md").read_text()
     for metric in SPEED, EFFICIENCY:
         page = replace_once(rf"\| {metric} \|.*\n(\|.*\n)*", jobs_table(metric), page)
-    readme = (DOCS / "../../README.md").read_text()
 
     for name, comparisons in charts():
         # Two pictures fit side by side on a wide screen, and wrap on a phone.
@@ -371,9 +370,6 @@ def files():
         for at, half in enumerate([comparisons[:middle], comparisons[middle:]], 1):
             file = f"performance/{name}-{at}.svg"
             page = with_description(page, file, half)
-            if f"](docs/operating/{file})" in readme:
-                readme = with_description(readme, f"docs/operating/{file}", half)
             yield f"operating/{file}", svg(half)
 
     yield "operating/performance.md", page
-    yield "../README.md", readme

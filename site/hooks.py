@@ -46,12 +46,11 @@ INTERNAL = (
     "docs/internals/formats",
 )
 # These repeat the guides' topics as an overview, as a story or for one protocol.
-SECONDARY = (HOME, CONTENTS, "COMPAT.md", "docs/tour/", "docs/guides/http/")
-# The table of test scenarios matches almost any search, and answers none.
-UNSEARCHED = ("docs/reference/conformance.md#scenarios",)
+SECONDARY = (HOME, CONTENTS, "COMPAT.md", "docs/tour/", "docs/guides/http.md")
 # Words that readers search for, and that the headings of the right page lack.
 KEYWORDS = {
     "docs/guides/leaders.md": ["leader election"],
+    "docs/guides/steps.md": ["workflow versioning"],
     "docs/operating/access.md": ["users", "permissions"],
     "docs/operating/backup.md": ["backup"],
     "docs/operating/members.md": ["add a member"],
@@ -254,8 +253,6 @@ class CommonMark(markdown.Extension):
                 anchor = re.sub(r"[^\w -]", "", "".join(it.itertext())).lower().replace(" ", "-")
                 it.set("id", f"{anchor}-{anchors[anchor]}" if anchors[anchor] else anchor)
                 anchors[anchor] += 1
-                if f"{self.page}#{anchor}" in UNSEARCHED:
-                    it.set("data-search-exclude", "")
             it.text, it.tail = (part and part.translate(restore) for part in (it.text, it.tail))
             if it.tag == "td" and len("".join(it.itertext())) > 50:
                 it.set("data-prose", "")

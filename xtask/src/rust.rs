@@ -94,7 +94,7 @@ pub(crate) const PROOFS: &[Suite] = &[
 ];
 
 /// The tests of the commands that differ on macOS. Each skipped test is for a guarantee that
-/// `docs/operating/platforms.md` excludes.
+/// `docs/start/platforms.md` excludes.
 const MACOS_TESTS: &str = "supervise:: lock:: once:: elect:: nesting:: tour:: serve:: queue:: \
     rust_testing:: gate:: --skip what_a_command_leaves_behind --skip work_in_the_background_is_";
 

@@ -42,30 +42,6 @@ func TestAFailedMailIsRetriedWithTheSameKey(t *testing.T) {
 	wantsOneKeyTwice(t, receive(t, ctx, keys), receive(t, ctx, keys))
 }
 
-func TestARepeatAddsNoSecondMail(t *testing.T) {
-	ctx, client, _ := start(t)
-	mails := make(chan string, 2)
-	send := func(_ context.Context, _ string, to []byte) error {
-		mails <- string(to)
-		return nil
-	}
-
-	inBackground(t, ctx, func(ctx context.Context) error {
-		// A repeat adds no second job.
-		if _, err := client.Enqueue(ctx, "mails", []byte("ada"), tenure.IdempotencyKey("welcome-ada")); err != nil {
-			return err
-		}
-		return client.Worker("mails", func(ctx context.Context, job *tenure.Job) error {
-			return send(ctx, job.EffectKey, job.Payload)
-		}).Run(ctx) // until ctx ends
-	})
-	wantsEqual(t, receive(t, ctx, mails), "ada")
-	repeat, err := client.Enqueue(ctx, "mails", []byte("ada"), tenure.IdempotencyKey("welcome-ada"))
-
-	check(t, err)
-	wantsEqual(t, repeat.Duplicate, true)
-}
-
 func TestTheHandleReturnsTheResultOfItsJob(t *testing.T) {
 	ctx, client, _ := start(t)
 	order, payload := "order-48", []byte("lamp")
@@ -85,29 +61,6 @@ func TestTheHandleReturnsTheResultOfItsJob(t *testing.T) {
 	}
 
 	check(t, example())
-}
-
-func TestARepeatOfTheNewsletterAddsNoMail(t *testing.T) {
-	ctx, client, _ := start(t)
-	users := []string{"ada", "bob"}
-	example := func() []tenure.EnqueuedJob {
-		var mails []tenure.NewJob
-		for _, user := range users {
-			key := tenure.IdempotencyKey("news-7-" + user)
-			mails = append(mails, tenure.NewJob{Payload: []byte(user), Options: []tenure.JobOption{key}})
-		}
-		added, err := client.EnqueueMany(ctx, "mails", mails)
-
-		check(t, err)
-		return added
-	}
-
-	first, repeat := example(), example()
-
-	for i := range users {
-		wantsEqual(t, repeat[i].ID, first[i].ID)
-		wantsEqual(t, []bool{first[i].Duplicate, repeat[i].Duplicate}, []bool{false, true})
-	}
 }
 
 func TestTheTimeLimitIsTheDeadlineOfTheDownload(t *testing.T) {

@@ -46,32 +46,6 @@ func TestAWriteIsRefusedAfterALostLock(t *testing.T) {
 	wantsError(t, err, tenure.ErrNotFound)
 }
 
-func TestALockKeepsOthersOutAndItsTokenGrows(t *testing.T) {
-	ctx, client, _ := start(t)
-	var tokens []uint64
-	report := func(ctx context.Context, token uint64) error {
-		tokens = append(tokens, token)
-		_, err := client.Lock(ctx, "jobs/nightly")
-		wantsError(t, err, tenure.ErrHeld)
-		return nil
-	}
-	example := func() error {
-		lock, err := client.Lock(ctx, "jobs/nightly")
-		if err != nil {
-			return err // tenure.ErrHeld if another process holds it
-		}
-		defer lock.Release(ctx)
-		return report(lock.Context(), lock.Token())
-	}
-
-	check(t, example())
-	check(t, example())
-
-	if tokens[1] <= tokens[0] {
-		t.Fatal(tokens)
-	}
-}
-
 func buySeat(ctx context.Context, client *tenure.Client, bank *provider, order string) (string, error) {
 	pay := bank.pay
 

@@ -1,4 +1,4 @@
-// Package docexamples runs the Go examples of the shared guides and of this client's pages.
+// Package docexamples runs the Go examples of the shared guides and of this client's README.
 //
 // Each test contains an example word for word, supplies its placeholders, and checks what its page
 // promises. If you change an example, change its copy here too.
@@ -22,9 +22,7 @@ const (
 var testedSources = []string{
 	"*_test.go",
 	"../oteltenure/guide_test.go",
-	"../recipes/*/main.go",
 	"../recipes/outbox-postgres/outbox_test.go",
-	"../../../tests/cluster/shop_control.go",
 }
 
 var goBlock = regexp.MustCompile("(?s)```go\n(.*?)```")
@@ -54,10 +52,7 @@ func TestEveryExampleIsInATest(t *testing.T) {
 }
 
 func pages(t *testing.T) []string {
-	all := []string{
-		ownReadme, "../guide.md", "../frameworks.md", "../recipes/README.md",
-		docs + "start/testing.md", docs + "operating/monitor.md", docs + "start/postgres-table.md",
-	}
+	all := []string{ownReadme, docs + "operating/monitor.md"}
 
 	addPage := func(path string, _ fs.DirEntry, err error) error {
 		if filepath.Ext(path) == ".md" {
@@ -65,6 +60,7 @@ func pages(t *testing.T) []string {
 		}
 		return err
 	}
+	check(t, filepath.WalkDir(docs+"start", addPage))
 	check(t, filepath.WalkDir(docs+"guides", addPage))
 	check(t, filepath.WalkDir(docs+"reference", addPage))
 	return all

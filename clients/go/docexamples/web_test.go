@@ -1,14 +1,11 @@
 package docexamples
 
 import (
-	"context"
-	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
-	"time"
 
 	"tenure"
 )
@@ -62,22 +59,6 @@ func TestAPaymentRunsAgainAfterA5xxAndIsThenReplayed(t *testing.T) {
 	wantsOneKeyTwice(t, payments.keys...)
 }
 
-func TestARepeatedOrderGetsTheFirstResponse(t *testing.T) {
-	_, client, _ := start(t)
-	var orders endpoint
-	mux, order := http.NewServeMux(), orders.handle
-
-	once := client.Idempotent(userOf, tenure.Service("shop"))
-	mux.Handle("POST /orders", once(http.HandlerFunc(order)))
-	server := &http.Server{Addr: ":8080", Handler: tenure.WrapServer(mux)}
-
-	post(server.Handler, "/orders", "")
-	replay := post(server.Handler, "/orders", "")
-
-	wantsEqual(t, replay.Body.String(), "receipt")
-	wantsEqual(t, len(orders.keys), 1)
-}
-
 func TestAFailedCommitIsNeverReplayedAsASuccess(t *testing.T) {
 	_, client, _ := start(t)
 	var orders endpoint
@@ -118,59 +99,4 @@ func TestAnEventRunsUntilItGetsA2xx(t *testing.T) {
 
 	wantsEqual(t, last.Code, http.StatusCreated)
 	wantsOneKeyTwice(t, bookings.keys...)
-}
-
-func TestAChargeWithoutAReplyIsRepeatedWithTheSameKey(t *testing.T) {
-	_, client, _ := start(t)
-	bank := provider{errs: []error{errNoReply}}
-	mux, caller := http.NewServeMux(), userOf
-	charge := func(r *http.Request, effectKey string) (string, error) {
-		receipt, err := bank.pay(r.Context(), "48", effectKey)
-		return receipt.ID, err
-	}
-
-	pay := func(w http.ResponseWriter, r *http.Request) {
-		receipt, err := charge(r, tenure.EffectKey(r.Context()))
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadGateway)
-			return
-		}
-		fmt.Fprint(w, receipt)
-	}
-	mux.Handle("/pay", client.Idempotent(caller, tenure.Service("shop"), tenure.Retry)(http.HandlerFunc(pay)))
-
-	wantsEqual(t, post(mux, "/pay", "").Code, http.StatusBadGateway)
-	wantsEqual(t, post(mux, "/pay", "").Body.String(), "ch_7")
-	wantsEqual(t, post(mux, "/pay", "").Body.String(), "ch_7")
-	wantsOneKeyTwice(t, bank.keys...)
-}
-
-func TestALookupFindsTheReceiptInsteadOfChargingAgain(t *testing.T) {
-	_, client, _ := start(t)
-	payments := endpoint{statuses: []int{http.StatusBadGateway}}
-	settleAge, found := time.Hour, ""
-	findCharge := func(string) (string, error) { return found, nil }
-
-	// The line ends here, so that the example has its own lines.
-	settle :=
-		tenure.Settle(func(_ context.Context, attempt tenure.UnknownAttempt) (tenure.Verdict, error) {
-			receipt, err := findCharge(attempt.EffectKey)
-			switch {
-			case err != nil || receipt == "" && attempt.Age < settleAge:
-				return tenure.Undecided(), err
-			case receipt == "":
-				return tenure.NotDone(), nil
-			}
-			return tenure.WasDone(tenure.Response{Body: receipt}), nil
-		})
-	pay := client.Idempotent(userOf, tenure.Service("shop"), settle)(http.HandlerFunc(payments.handle))
-
-	post(pay, "/pay", "")
-	undecided := post(pay, "/pay", "")
-	found = "ch_found"
-	settled := post(pay, "/pay", "")
-
-	wantsEqual(t, undecided.Code, http.StatusConflict)
-	wantsEqual(t, settled.Body.String(), "ch_found")
-	wantsEqual(t, len(payments.keys), 1)
 }

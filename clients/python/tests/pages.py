@@ -19,28 +19,26 @@ TESTS = Path(__file__).parent
 ROOT = TESTS.parents[2]
 
 README = "clients/python/README.md"
-GUIDE = "clients/python/guide.md"
-FRAMEWORKS = "clients/python/frameworks.md"
 CLIENTS = "docs/guides/clients.md"
-RULES = "docs/guides/rules.md"
+KEYS = "docs/guides/keys.md"
 GUARDS = "docs/guides/guards.md"
 JOBS = "docs/guides/jobs.md"
+SCHEDULES = "docs/guides/schedules.md"
 STEPS = "docs/guides/steps.md"
 WAITS = "docs/guides/waits.md"
 CLEANUPS = "docs/guides/cleanups.md"
-OUTAGES = "docs/guides/outages.md"
+DEPLOY = "docs/guides/deploy.md"
 OUTBOX = "docs/guides/outbox.md"
 LEADERS = "docs/guides/leaders.md"
 SETTINGS = "docs/guides/settings.md"
 DISCOVERY = "docs/guides/discovery.md"
 CELERY = "docs/guides/celery.md"
 KAFKA = "docs/guides/kafka.md"
-ONCE = "docs/guides/clients/once.md"
-MIDDLEWARE = "docs/guides/clients/middleware.md"
-LOCKS = "docs/guides/clients/locks.md"
-RESERVATIONS = "docs/guides/clients/reservations.md"
+ONCE = "docs/guides/once.md"
+MIDDLEWARE = "docs/guides/middleware.md"
+LOCKS = "docs/guides/locks.md"
+RESERVATIONS = "docs/guides/reservations.md"
 TESTING = "docs/start/testing.md"
-TUTORIAL = "docs/start/tutorial.md"
 
 CHECK_AT_THE_WORKER = "docs/tour/check-at-the-worker.md"
 CHECK_FIRST = "docs/tour/check-first.md"
@@ -61,7 +59,7 @@ WIKI_PAGE = "docs/tour/wiki-page.md"
 
 # The tests of these pages take their examples in another way.
 TESTED_ELSEWHERE = [
-    "docs/guides/deploy.md",  # tests/deploy
+    DEPLOY,  # its worker is in tests/deploy
     "docs/guides/django.md",  # test_django.py
     "docs/moving/zookeeper.md",  # tests/zookeeper
 ]
@@ -71,7 +69,7 @@ NOT_FOR_USERS = ("docs/contributing/", "docs/design/")
 def pages_that_need_tests() -> list[str]:
     shared = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/**/*.md"))
     for_users = [page for page in shared if not page.startswith(NOT_FOR_USERS)]
-    return [README, GUIDE, FRAMEWORKS] + [it for it in for_users if it not in TESTED_ELSEWHERE]
+    return [README] + [it for it in for_users if it not in TESTED_ELSEWHERE]
 
 
 def blocks(page: str) -> list[str]:

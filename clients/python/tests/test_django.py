@@ -8,7 +8,7 @@ import psycopg
 import pytest
 import tenure
 from conftest import Programs, Server, guard_sql
-from pages import OUTBOX, blocks, example
+from pages import blocks
 from patience import SOON, until
 
 # What a project has before it follows the guide.
@@ -62,8 +62,7 @@ def create_project(programs: Programs, system: str, database: dict[str, Any]) ->
     for path, text in files.items():
         write(programs, path, text)
 
-    from_guide = example(OUTBOX, "from django.db")
-    orders = "from orders.jobs import *\nplace_order('ada')\n" + from_guide + "place_order('bob')"
+    orders = "from orders.jobs import *\nplace_order('ada')\nplace_order('bob')"
     assert run_in_project(programs, SET_UP + orders) == ""
 
 

@@ -18,8 +18,7 @@ import tenure
 from conftest import Programs
 from pages import (
     CLEANUPS,
-    GUIDE,
-    OUTAGES,
+    DEPLOY,
     README,
     STEPS,
     TESTING,
@@ -32,13 +31,11 @@ from pages import (
     running,
 )
 from patience import SOON, until
-from providers import Stripe, serving
 from tenure import testing
 from tenure._jobs.queues import JobOptions
 
 
 def test_every_example_in_the_guides_has_a_test() -> None:
-    """`test_recipes.py` checks the same for the cookbook."""
     pages = pages_that_need_tests()
     tested = examples_in_tests()
 
@@ -50,10 +47,9 @@ def test_every_example_in_the_guides_has_a_test() -> None:
 @pytest.fixture
 def files(programs: Programs) -> None:
     """Saves the files of the guide to testing under the names that it gives them."""
-    shop, _, nightly = blocks("README.md")
+    [shop] = blocks("README.md")
     texts = {
         "shop": shop,
-        "nightly": nightly,
         "test_shop": example(TESTING, "import shop"),
         "billing": example(TESTING, "def collect"),
         "test_billing": example(TESTING, "import billing"),
@@ -61,20 +57,6 @@ def files(programs: Programs) -> None:
     }
     for name, text in texts.items():
         (programs.directory / f"{name}.py").write_text(text)
-
-
-def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
-    checkout = example(STEPS, "import stripe")
-    orders = [("declined", "declined"), ("good", "paid"), ("good", "sold out")]
-    with testing.serve() as server, serving(Stripe) as port:
-        programs.environment.update(TENURE_ENDPOINTS=server.endpoint, no_proxy="*")
-        server.client.pool("lamps").create(1)
-        setup = f"import stripe; stripe.api_key = 'a'; stripe.api_base = 'http://127.0.0.1:{port}'"
-        programs.start("-c", f"{setup}\n{checkout}")
-
-        for order, (card, result) in enumerate(orders):
-            assert server.client.enqueue("checkouts", card, key=order).result(wait=SOON) == result
-        assert server.client.read("queues:get", {"name": "mails"})["queue"]["ready"] == "1"
 
 
 BANK = """
@@ -127,30 +109,18 @@ def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
     assert output == "book ada t1\nrefund bob\nrefund cy\n"
 
 
-def test_the_programs_of_the_clients_readme_run(programs: Programs) -> None:
+def test_the_second_run_of_the_clients_readme_charges_nothing(programs: Programs) -> None:
     once = example(README, "payment-1001")
-    jobs = example(README, "welcome-ada")
-    lock = example(README, "jobs/nightly")
 
     with testing.serve() as server:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
-        program = programs.start("-c", once + once + lock + jobs)
-        server.client.enqueue("mails", {"to": "ada"}, key="welcome-ada").result(wait=SOON)
-        program.terminate()
-        output, _ = program.communicate(timeout=SOON)
-        assert server.client.get("report")
+        output = programs.run("-c", once + once)
 
-    assert re.fullmatch(r"charging with key \w+\nreceipt\nreceipt\nmail to ada\n", output), output
-
-
-def test_the_test_in_the_clients_readme_passes(tenure_server: testing.Server) -> None:
-    page = run_example(README, "def test_a_retry_charges_once")
-
-    page["test_a_retry_charges_once"](tenure_server)
+    assert re.fullmatch(r"charging with key \w+\nreceipt\nreceipt\n", output), output
 
 
 def test_the_setup_of_traces_exports_the_clients_spans(programs: Programs, name: str) -> None:
-    setup = example(GUIDE, "TracerProvider")
+    setup = example(README, "TracerProvider")
 
     output = programs.run("-c", f"{setup}\nimport tenure\ntenure.enqueue('{name}', 'ada')")
 
@@ -170,7 +140,7 @@ def test_without_the_fixture():
 def test_the_conftest_isolates_imports_and_tests_without_the_fixture(
     programs: Programs, client: tenure.Client, name: str
 ) -> None:
-    (programs.directory / "conftest.py").write_text(example(GUIDE, "whole_run"))
+    (programs.directory / "conftest.py").write_text(example(README, "whole_run"))
     (programs.directory / "test_app.py").write_text(UNISOLATED_TEST.format(key=name))
 
     output = programs.run("-m", "pytest", "test_app.py")
@@ -180,7 +150,7 @@ def test_the_conftest_isolates_imports_and_tests_without_the_fixture(
 
 
 def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Programs) -> None:
-    program = example(OUTAGES, "def refresh_cache")
+    program = example(DEPLOY, "def refresh_cache")
     with testing.serve() as server:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         assert programs.run("-c", program) == "refreshed\n"
@@ -189,7 +159,7 @@ def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Pr
 
 
 def test_the_cache_is_refreshed_during_an_outage(programs: Programs, reserved: str) -> None:
-    program = example(OUTAGES, "def refresh_cache")
+    program = example(DEPLOY, "def refresh_cache")
     programs.environment["TENURE_ENDPOINTS"] = reserved
     output, _ = programs.start("-c", program, role="impatient").communicate(timeout=SOON)
     assert output == "refreshed\n"

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import signal
-import sys
 import textwrap
 import threading
 from collections.abc import Iterator
@@ -20,14 +19,13 @@ import tenure
 from conftest import Network
 from pages import (
     CLIENTS,
-    FRAMEWORKS,
-    GUIDE,
     JOBS,
+    KEYS,
     LOCKS,
     MIDDLEWARE,
     ONCE,
     README,
-    RULES,
+    SCHEDULES,
     STEPS,
     example,
     run_example,
@@ -52,16 +50,6 @@ def function_of(header: str, body: str, **placeholders: Any) -> Any:
 
 
 # Work that runs once.
-
-
-def test_a_repeat_gets_the_first_receipt(monkeypatch: pytest.MonkeyPatch) -> None:
-    pay = Mock(return_value="receipt")
-    monkeypatch.setitem(sys.modules, "shop", Mock(pay=pay))
-
-    receipts = [run_example(RULES, "order-48")["receipt"] for _ in range(2)]
-
-    assert receipts == ["receipt", "receipt"]
-    pay.assert_called_once()
 
 
 def test_an_interrupted_charge_is_repeated_with_the_same_effect_key(
@@ -160,7 +148,7 @@ def test_a_webhook_is_booked_once_although_its_signatures_differ() -> None:
     app = flask.Flask("shop")
     book = Mock()
     provider = Mock(verify=Mock(side_effect=[ValueError("forged"), "event"]))
-    run_example(FRAMEWORKS, "webhook", app=app, request=flask.request, book=book, provider=provider)
+    run_example(MIDDLEWARE, "webhook", app=app, request=flask.request, book=book, provider=provider)
 
     post = app.test_client().post
     responses = [
@@ -195,7 +183,7 @@ def test_the_report_is_refused_after_a_lost_lock(tenure_server: Server) -> None:
 
 
 def test_an_asyncio_program_writes_only_if_it_gets_the_lock() -> None:
-    main = function_of("async def function()", example(GUIDE, "AsyncClient"))
+    main = function_of("async def function()", example(README, "AsyncClient"))
     with tenure.lock("jobs/nightly", ttl=LONG), pytest.raises(tenure.HeldError):
         asyncio.run(main())
     assert tenure.get("report") is None
@@ -204,6 +192,36 @@ def test_an_asyncio_program_writes_only_if_it_gets_the_lock() -> None:
 
     report = tenure.get("report")
     assert report and report.text == "done"
+
+
+# Keys and numbers.
+
+
+def test_a_save_is_refused_if_another_came_after_its_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    tenure.put("wiki/home", "Welcome.")
+    first_read = run_example(KEYS, "if_revision")["page"]
+
+    with monkeypatch.context() as patch, pytest.raises(tenure.ConflictError):
+        patch.setattr(tenure, "get", lambda key: first_read)
+        run_example(KEYS, "if_revision")
+
+    page = tenure.get("wiki/home")
+    assert page and page.text == "Welcome. Ann was here."
+
+
+def test_each_update_extends_the_value() -> None:
+    for _ in range(2):
+        run_example(KEYS, "tenure.update")
+
+    guests = tenure.get("guests")
+    assert guests and guests.text == "ann,ann,"
+
+
+def test_each_run_counts_a_visit_and_gets_a_new_number() -> None:
+    first, second = (run_example(KEYS, "order-ids") for _ in range(2))
+
+    assert [first["visits"], second["visits"]] == [1, 2]
+    assert first["order_id"] < second["order_id"]
 
 
 # Enqueueing jobs.
@@ -239,7 +257,7 @@ def test_a_delayed_job_is_scheduled(tenure_server: Server) -> None:
 
 
 def test_the_schedule_ticks_at_three_in_berlin() -> None:
-    run_example(JOBS, "Europe/Berlin")
+    run_example(SCHEDULES, "Europe/Berlin")
 
     schedule = tenure.schedule("nightly").get()
     assert schedule
@@ -287,7 +305,7 @@ def test_a_repeated_bulk_enqueue_adds_each_job_once(tenure_server: Server) -> No
 
 
 def test_a_batch_adds_all_of_its_jobs() -> None:
-    run_example(JOBS, "tenure.Transaction")
+    run_example(KEYS, "tenure.Transaction")
 
     assert deliveries("news", 2) == ["ada", "bob"]
 

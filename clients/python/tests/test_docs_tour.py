@@ -1,4 +1,4 @@
-"""The examples at the end of the tour's chapters, and the one in the tutorial."""
+"""The examples at the end of the tour's chapters."""
 
 import subprocess
 import uuid
@@ -20,7 +20,6 @@ from pages import (
     PARTITION,
     PAUSED_WORKER,
     THREE_DELIVERIES,
-    TUTORIAL,
     TWO_LOST_MESSAGES,
     WELCOME_MAIL,
     WHO_MAKES_THE_KEY,
@@ -109,12 +108,6 @@ def test_three_deliveries_credit_once() -> None:
 
 
 # Locks, leaders and reservations.
-
-
-def test_the_holder_in_the_tutorial_writes_the_report() -> None:
-    run_example(TUTORIAL, "tenure.lock", result="sales")
-
-    assert text_of("report") == "sales"
 
 
 def test_the_holder_writes_the_price() -> None:

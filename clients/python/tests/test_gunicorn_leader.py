@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import tenure
 from conftest import Programs
-from pages import FRAMEWORKS, example
+from pages import README, example
 from patience import LONG, SOON, until
 from test_locks import has_waiter
 
@@ -48,7 +48,7 @@ def gunicorn(
     request: Any, programs: Programs, client: tenure.Client, name: str
 ) -> Iterator[tuple[Any, str]]:
     """Two workers, one of which leads. No ttl and no timeout ends during the test."""
-    configuration = example(FRAMEWORKS, "def worker_exit").replace('"scheduler"', repr(name))
+    configuration = example(README, "def worker_exit").replace('"scheduler"', repr(name))
     configuration = configuration.replace('{"stop"', f'{{"ttl": {LONG}, "stop"')
     (programs.directory / "gunicorn.conf.py").write_text(configuration)
     (programs.directory / "scheduler.py").write_text(APPLICATION)

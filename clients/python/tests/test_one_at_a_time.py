@@ -230,7 +230,8 @@ def test_a_step_may_run_beside_a_once(client: tenure.Client, name: str) -> None:
 
 
 def test_the_guides_jobs_for_each_seller_are_added_once(client: tenure.Client, name: str) -> None:
-    queues = Mock(enqueue=lambda _, *rest, **options: client.enqueue(f"{name}-2", *rest, **options))
+    queues = Mock(NewJob=tenure.NewJob)
+    queues.enqueue_many = lambda _, jobs: client.enqueue_many(f"{name}-2", jobs)
     start_payouts = run_example(STEPS, "start_payouts", tenure=queues, sellers=["ada", "bob"])
 
     def handle(job: tenure.Job) -> None:
@@ -245,12 +246,12 @@ def test_the_guides_jobs_for_each_seller_are_added_once(client: tenure.Client, n
 
 
 def test_the_guides_jobs_keep_their_keys_while_their_parent_can_be_retried() -> None:
-    queues = Mock()
+    queues = Mock(enqueue_many=lambda _, jobs: list(jobs))
     job = Mock(effect_key="monday", step=lambda name, work, **options: work(Mock()))
 
     run_example(STEPS, "start_payouts", tenure=queues, sellers=["ada"])["start_payouts"](job)
 
-    options = queues.enqueue.call_args.kwargs
+    options = queues.NewJob.call_args.kwargs
     assert options["key"] == "monday-payout-ada"
     assert options["key_retention"] > 14 * DAY
 

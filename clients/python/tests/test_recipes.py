@@ -13,7 +13,7 @@ import psycopg
 import pytest
 import tenure
 from conftest import HERE, Programs, Server, guard_sql
-from pages import STEPS, blocks, example
+from pages import STEPS, example
 from patience import SOON, until
 from tenure import testing
 from test_queue import await_state, read_job
@@ -36,16 +36,17 @@ def shorten_backoff(client: tenure.Client, queue: str) -> None:
     client.configure_queue(queue, backoff_first=0.01)
 
 
+def header_and_code(path: Path) -> tuple[str, str]:
+    header, code = path.read_text().split("\n\n", 1)
+    return header, code
+
+
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
-def test_a_recipe_is_short_and_appears_in_the_cookbook(path: object) -> None:
-    text = RECIPES.joinpath(str(path)).read_text()
-    assert len(text.splitlines()) <= (40 if "checkouts" in text or "fan-out" in text else 25)
-    assert f"```python\n{text}```" in (RECIPES / "README.md").read_text()
+def test_a_recipe_is_short_and_says_how_to_run_it(path: Path) -> None:
+    header, code = header_and_code(path)
 
-
-def test_the_cookbook_has_no_other_python_than_the_recipes() -> None:
-    recipes = [path.read_text() for path in PROGRAMS]
-    assert sorted(blocks("clients/python/recipes/README.md")) == sorted(recipes)
+    assert header.startswith("# ") and path.stem in header
+    assert len(code.splitlines()) <= (40 if "checkouts" in code or "fan-out" in code else 25)
 
 
 @pytest.mark.parametrize("program", ["charge_once", "charge_settled"])
@@ -100,7 +101,7 @@ def test_checkout_as_in_the_guide(programs: Programs, client: tenure.Client) -> 
     """`tests/mishaps` kills it at each step."""
     worker = example(STEPS, "REFUND_PERIOD")
     producer = example(STEPS, "print(job.result(")
-    assert worker == Path(recipe("checkout")).read_text()
+    assert worker == header_and_code(Path(recipe("checkout")))[1]
     client.pool("lamps").create(1)
     programs.start(recipe("checkout"))
     assert programs.run("-c", producer) == "paid\npaid\n"

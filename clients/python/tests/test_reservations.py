@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from pages import JOBS, README, RESERVATIONS, ROOT, example, run_example
+from pages import README, RESERVATIONS, ROOT, SCHEDULES, example, run_example
 
 pytestmark = pytest.mark.usefixtures("tenure_server")
 
@@ -179,7 +179,7 @@ def test_the_guide_runs_each_missed_tick() -> None:
     nightly.get = lambda: Mock(missed=[tenure.MissedTicks(it, it, 1) for it in ticks])
     nightly.run = lambda at: ticks.remove(at)
 
-    run_example(JOBS, "missed[0].first", tenure=Mock(schedule=lambda name: nightly))
+    run_example(SCHEDULES, "missed[0].first", tenure=Mock(schedule=lambda name: nightly))
 
     assert ticks == []
 

@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import events from "node:events";
-import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
@@ -30,12 +30,9 @@ import { tenureServer } from "tenure-client/testing";
 import { directory, example, replaced, root, run, unclaimedExamples } from "./examples.js";
 import "./logs.js";
 import { internal, LONG_MS } from "./patience.js";
-import { nowhere, Program, reservePort, serve, soon, until } from "./server.js";
+import { nowhere, Program, serve, soon, until } from "./server.js";
 
 const README = "clients/typescript/README.md";
-const GUIDE = "clients/typescript/guide.md";
-const FRAMEWORKS = "clients/typescript/frameworks.md";
-const COOKBOOK = "clients/typescript/recipes/README.md";
 const recipes = join(root, "clients/typescript/recipes");
 
 // No lease expires by chance, whatever TTL an example asks for. An invalid TTL is still refused.
@@ -118,7 +115,7 @@ const resultOf = (job: { result(options: object): Promise<unknown> }) =>
   soon("the job's result", job.result({ wait: Infinity }));
 
 describe("the guide to once", () => {
-  const page = "docs/guides/clients/once.md";
+  const page = "docs/guides/once.md";
 
   const first = example(page, "done.result");
   test("a payment that times out is repeated with its effect key, and a finished one is not repeated", async (t) => {
@@ -189,7 +186,7 @@ describe("the guide to once", () => {
 });
 
 describe("the guides to locks and reservations", () => {
-  const lock = example("docs/guides/clients/locks.md", "client.lock");
+  const lock = example("docs/guides/locks.md", "client.lock");
   test("the report is written under the lock, and refused after the lock was lost", async (t) => {
     const { names, client, server } = await setUp(t);
     const loseLock = () => server.revokeLock("jobs/nightly").then(() => "stale");
@@ -201,7 +198,7 @@ describe("the guides to locks and reservations", () => {
     assert.equal((await client.get("report"))?.value, "fresh");
   });
 
-  const reserve = example("docs/guides/clients/reservations.md", "client.reserve");
+  const reserve = example("docs/guides/reservations.md", "client.reserve");
   test("a seat stays taken after a timeout, and the repeated order pays with the same effect key", async (t) => {
     const { names, client } = await setUp(t);
     await client.pool("concert").create(1);
@@ -443,10 +440,8 @@ describe("the guides to leaders, settings and discovery", () => {
   });
 });
 
-describe("the page about the interface", () => {
-  const page = "docs/guides/clients/interface.md";
-
-  const watch = example(page, "client.watch");
+describe("the guides to keys and schedules", () => {
+  const watch = example("docs/guides/keys.md", "client.watch");
   test("a watch keeps a copy of the existing prices and of their changes", async (t) => {
     const { client } = await setUp(t);
     await client.put("prices/lamp", "30");
@@ -464,7 +459,7 @@ describe("the page about the interface", () => {
     assert.deepEqual([...prices], [["prices/lamp", "35"]]);
   });
 
-  const schedule = example(page, "client.schedule");
+  const schedule = example("docs/guides/schedules.md", "client.schedule");
   test("a schedule adds its job at three in Berlin, and putting it again does not resume it", async (t) => {
     const { client } = await setUp(t);
     const nightly = client.schedule("nightly");
@@ -482,29 +477,25 @@ describe("the page about the interface", () => {
 });
 
 describe("the pages about middleware", () => {
-  const retrying = [
-    { page: "the guide", code: example("docs/guides/clients/middleware.md", "idempotent"), path: "/payments" },
-    { page: "the README", code: example(README, "idempotent"), path: "/charges" },
-  ];
-  for (const { page, code, path } of retrying) {
-    test(`the endpoint of ${page} repeats a failed charge with its effect key, and then replays`, async (t) => {
-      const { client } = await setUp(t);
-      const app = loggedInApp().set("env", "test");
-      const charge = stub(timeOut, () => "receipt");
-      await run(code, { client, app, express, effectKey, charge, provider: { charge } });
-      const url = (await listen(t, http.createServer(app))) + path;
+  const page = "docs/guides/middleware.md";
 
-      const [failed, ...retries] = [await post(url), await post(url), await post(url)];
+  const retrying = example(page, '"/payments"');
+  test("the endpoint repeats a failed charge with its effect key, and then replays", async (t) => {
+    const { client } = await setUp(t);
+    const app = loggedInApp().set("env", "test");
+    const charge = stub(timeOut, () => "receipt");
+    await run(retrying, { client, app, express, effectKey, charge });
+    const url = `${await listen(t, http.createServer(app))}/payments`;
 
-      assert.match(failed, /^500/);
-      assert.deepEqual(retries, ['201 "receipt"', '201 "receipt"']);
-      const key = charge.calls[0]?.[1];
-      assert.match(key.idempotencyKey ?? key, /^\w+$/);
-      assert.deepEqual(charge.calls, [charge.calls[0], charge.calls[0]]);
-    });
-  }
+    const [failed, ...retries] = [await post(url), await post(url), await post(url)];
 
-  const withExpress = example(FRAMEWORKS, "stripe.charges");
+    assert.match(failed, /^500/);
+    assert.deepEqual(retries, ['201 "receipt"', '201 "receipt"']);
+    assert.match(charge.calls[0]?.[1], /^\w+$/);
+    assert.deepEqual(charge.calls, [charge.calls[0], charge.calls[0]]);
+  });
+
+  const withExpress = example(README, "stripe.charges");
   test("without onUnknown, a charge runs once, and a failed one needs a decision", async (t) => {
     const { client } = await setUp(t);
     const app = loggedInApp().set("env", "test");
@@ -523,7 +514,7 @@ describe("the pages about middleware", () => {
 
   const middlewareOf = (client: Client) => client.idempotent({ service: "shop", caller: () => "ada", wait: Infinity });
 
-  const withFastify = example(FRAMEWORKS, "fastify.post");
+  const withFastify = example(README, "fastify.post");
   test("a route of Fastify runs once", async (t) => {
     const { client } = await setUp(t);
     const app = fastify();
@@ -538,7 +529,7 @@ describe("the pages about middleware", () => {
     assert.equal(route.calls.length, 1);
   });
 
-  const withHttp = example(FRAMEWORKS, "http.createServer");
+  const withHttp = example(README, "http.createServer");
   test("a route of node:http runs once", async (t) => {
     const { client } = await setUp(t);
     const route = stub((_request, response) => response.end("receipt"));
@@ -550,7 +541,7 @@ describe("the pages about middleware", () => {
     assert.equal(route.calls.length, 1);
   });
 
-  const lateCommit = example(FRAMEWORKS, "storeAfter");
+  const lateCommit = example(README, "storeAfter");
   test("a response is not replayed if the commit after it fails", async (t) => {
     const { client } = await setUp(t);
     const app = express();
@@ -565,7 +556,7 @@ describe("the pages about middleware", () => {
     assert.match(retry, /^409.*needs-reconcile/s);
   });
 
-  const webhook = example(FRAMEWORKS, "constructEvent");
+  const webhook = example(page, "constructEvent");
   test("a signed event runs until it succeeds, and then no more", async (t) => {
     const { client } = await setUp(t);
     const [app, stripe, secret] = [express().set("env", "test"), new Stripe("sk_test_1"), "whsec_1"];
@@ -585,7 +576,7 @@ describe("the pages about middleware", () => {
     assert.equal(book.calls.length, 2);
   });
 
-  const stopping = example(FRAMEWORKS, "SIGTERM");
+  const stopping = example(README, "SIGTERM");
   test("after SIGTERM, a running request gets its response, and a busy connection ends", async (t) => {
     const { client } = await setUp(t);
     const process = new events.EventEmitter();
@@ -627,37 +618,20 @@ describe("the page about testing", () => {
     assert.equal(await program.ended, 0, program.out);
     assert.match(program.out, /^# pass 2$/m);
   });
-
-  const start = example(page, "randomUUID");
-  test("the started shop gives a retry the same payment, and ends on SIGTERM", async (t) => {
-    await setUp(t);
-    const port = await reservePort();
-    writeFileSync(join(directory, "start.mjs"), replaced(start, "8000", `${port}`));
-    const program = new Program(["start.mjs"], "survives", {}, directory);
-    const pay = () => post(`http://127.0.0.1:${port}/payments`);
-    await until("the shop listens", () => fetch(`http://127.0.0.1:${port}`).catch(() => false));
-
-    const [first, retry] = [await pay(), await pay()];
-    program.kill("SIGTERM");
-
-    assert.match(first, /^201 {"id":/);
-    assert.equal(retry, first);
-    assert.equal(await program.ended, 0, program.out);
-  });
 });
 
 describe("the client's own pages", () => {
-  const programs = ["payment-1001", "client.lock", "client.worker"].map((marker) => example(README, marker));
-  test("the programs of the README run", async (t) => {
-    const { client } = await setUp(t);
+  const first = example(README, "payment-1001");
+  test("the second run of the first program charges nothing", async (t) => {
+    await setUp(t);
+    const runProgram = async () => {
+      const program = startProgram(first);
+      assert.equal(await program.ended, 0, program.out);
+      return program.out;
+    };
 
-    const program = startProgram(programs.join(""));
-    await program.says("mail to ada");
-    program.kill("SIGTERM");
-
-    assert.equal(await program.ended, "SIGTERM", program.out);
-    assert.match(program.out, /^charging with key \w+\nreceipt\n/);
-    assert.equal((await client.get("report"))?.value, "done");
+    assert.match(await runProgram(), /^charging with key \w+\nreceipt\n$/);
+    assert.equal(await runProgram(), "receipt\n");
   });
 
   const connection = example(README, "endpoints");
@@ -682,39 +656,7 @@ describe("the client's own pages", () => {
     assert.equal((await client.get("colour")).value, "blue");
   });
 
-  const ownTest = example(README, "tenureServer");
-  test("the test of the README passes", async (t) => {
-    const declare = stub();
-    await run(ownTest, { test: declare, assert, client: new Client() });
-
-    const [, body] = declare.calls[0] ?? [];
-
-    await body(t);
-  });
-
-  const options = example(GUIDE, "fingerprint");
-  test("a key with fields runs once, and is refused for another amount", async (t) => {
-    const { client } = await setUp(t);
-    const charge = stub();
-    const pay = (amount: number) => run(options, { client, charge, order: { id: 48, amount } });
-
-    await pay(30);
-    await pay(30);
-    await assert.rejects(pay(99), { name: "MismatchError" });
-
-    assert.equal(charge.calls.length, 1);
-  });
-
-  const newsletter = example(GUIDE, "enqueueMany");
-  test("a repeat of the newsletter adds no mail", async (t) => {
-    const { client } = await setUp(t);
-    const send = () => run(newsletter, { client, users: ["ada", "bob"] }, "added.map((job) => job.duplicate)");
-
-    assert.deepEqual(await send(), [false, false]);
-    assert.deepEqual(await send(), [true, true]);
-  });
-
-  const traces = example(GUIDE, "NodeTracerProvider");
+  const traces = example(README, "NodeTracerProvider");
   test("the registered SDK exports the client's spans", async (t) => {
     await setUp(t);
     const enqueue = 'await new (await import("tenure-client")).Client().enqueue("mails", "ada");';
@@ -725,28 +667,10 @@ describe("the client's own pages", () => {
     assert.match(program.out, /name: 'send mails'/);
   });
 
-  const producers = [
-    { recipe: "worker-pool", code: example(COOKBOOK, '"welcome-42"'), queue: "mails", key: "welcome-42" },
-    { recipe: "charge-queue", code: example(COOKBOOK, "cents: 1999"), queue: "charges", key: "order-43" },
-  ];
-  for (const { recipe, code, queue, key } of producers) {
-    test(`the cookbook adds one job for ${recipe}, which completes it`, async (t) => {
-      const { client } = await setUp(t);
-      const worker = new Program([join(recipes, `${recipe}.js`)], "survives", {}, directory);
-
-      await run(code, { client });
-      await run(code, { client });
-      await resultOf(client.job({ queue, key }));
-      worker.kill("SIGTERM");
-
-      assert.equal(await worker.ended, "SIGTERM", worker.out);
-      assert.equal((await client.read<any>("jobs", { queue, state: "done" })).jobs.length, 1);
-    });
-  }
-
-  const buy = example(COOKBOOK, "job.result");
-  test("the cookbook buys a lamp from the checkout", async (t) => {
+  const buy = example("docs/guides/steps.md", "job.result");
+  test("the guide to steps buys a lamp from the checkout recipe", async (t) => {
     const { names, client, printed } = await setUp(t);
+    await client.pool("lamps").create(10);
     const worker = new Program([join(recipes, "checkout.js")], "survives", {}, directory);
 
     await soon("the purchase", run(replaced(buy, '"10s"', "Infinity"), names));
@@ -759,12 +683,8 @@ describe("the client's own pages", () => {
 });
 
 test("every example has a test", () => {
-  // `recipes.test.ts` runs the recipes, and `outbox.test.ts` runs every block of its guide.
-  const headers = readdirSync(recipes).map((file) => `// ${file}\n`);
-  const isTestedElsewhere = (page: string, code: string) =>
-    page === "docs/guides/outbox.md" || (page === COOKBOOK && headers.some((header) => code.startsWith(header)));
-
-  const untested = unclaimedExamples().filter(({ page, code }) => !isTestedElsewhere(page, code));
+  // `outbox.test.ts` runs every block of its guide.
+  const untested = unclaimedExamples().filter(({ page }) => page !== "docs/guides/outbox.md");
 
   assert.deepEqual(untested, []);
 });

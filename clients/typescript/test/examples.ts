@@ -33,11 +33,10 @@ export function example(page: string, marker: string): string {
   return code;
 }
 
-/** The blocks of all shared pages, and of this client's pages, that `example` has not returned. */
+/** The blocks of all shared pages, and of this client's README, that `example` has not returned. */
 export function unclaimedExamples(): { page: string; code: string }[] {
   const shared = readdirSync(join(root, "docs"), { recursive: true, encoding: "utf8" });
-  const own = ["README.md", "guide.md", "frameworks.md", "recipes/README.md"];
-  const files = [...shared.map((file) => `docs/${file}`), ...own.map((file) => `clients/typescript/${file}`)];
+  const files = [...shared.map((file) => `docs/${file}`), "clients/typescript/README.md"];
 
   const pages = files.filter((file) => file.endsWith(".md"));
   const all = pages.flatMap((page) => blocksOf(page).map((code) => ({ page, code })));

@@ -5,8 +5,7 @@
 //!   never responds with an internal error, and bad input changes nothing. The calls come from the
 //!   description, so new ones are tested automatically. `transports.rs` tests the other APIs.
 //! - `/openapi.json` is a valid document.
-//! - The commands in docs/guides/http.md and docs/guides/http/ have the responses that the
-//!   pages show.
+//! - The commands in docs/guides/http.md have the responses that the page shows.
 //! - `ETag`, `If-Match` and `If-None-Match`.
 //! - The statements in the proto files and the documentation are true (`claims.txt`).
 
@@ -263,11 +262,7 @@ fn a_public_validator_and_a_client_generator_accept_the_description() {
 #[test]
 #[ignore = "needs curl, jq"]
 fn the_page_shows_the_responses_of_its_commands() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides");
-    check_page(&docs.join("http.md"));
-    for entry in fs::read_dir(docs.join("http")).unwrap() {
-        check_page(&entry.unwrap().path());
-    }
+    check_page(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/http.md"));
 }
 
 /// Runs the commands of the page from top to bottom in one shell, against a fresh member. The page
@@ -287,15 +282,6 @@ fn check_page(file: &Path) {
         .enumerate()
         .map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
-    // The commands in docs/guides/http.md read streams for one second. A busy machine may need
-    // longer to deliver the first events.
-    let until_synced = r#"until_synced() {
-        mkfifo stream
-        curl -N "$@" >stream &
-        { sed /SYNCED/q; kill $!; wait $! 2>/dev/null; } <stream
-        rm stream
-    }"#;
-    let script = format!("{until_synced}\n{}", script.replace("curl -N -m 1 ", "until_synced "));
     let mut shell = Command::new("sh");
     isolated(&mut shell)
         .args(["-c", &script])
@@ -303,8 +289,7 @@ fn check_page(file: &Path) {
         .env("CURL_HOME", directory)
         .stdin(Stdio::null());
     assert!(shell.status().unwrap().success(), "the commands failed: are curl and jq installed?");
-    let (mut fresh, mut wrong, mut has_header) =
-        (String::new(), Vec::new(), !file.ends_with("http.md"));
+    let (mut fresh, mut wrong, mut has_header) = (String::new(), Vec::new(), false);
     for (n, example) in examples.iter().enumerate() {
         let printed =
             |kind: &str| fs::read_to_string(directory.join(format!("{n}.{kind}"))).unwrap();

@@ -58,7 +58,7 @@ fn end_with_policy(server: &Server, scope: &str, key: &str, reason: &str, on_unk
 
 #[test]
 fn the_commands_of_the_guide_decide_unknown_outcomes() {
-    let guide = page("docs/guides/clients/once.md");
+    let guide = page("docs/guides/once.md");
     let blocks = blocks(section(&guide, "## Decide an unknown outcome"));
     let commands: Vec<_> = blocks.flat_map(|(_, block)| block.lines()).collect();
     let [list, get, complete, release, release_all] = commands[..] else { panic!("{commands:?}") };

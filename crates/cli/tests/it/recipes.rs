@@ -1,10 +1,13 @@
-//! The examples in the README, the tutorial and the recipes, pasted into a terminal.
+//! The examples in the README, the tutorial and the operating guides, pasted into a terminal, and
+//! the demos in `examples/shell`.
 //!
 //! - Every block `sh` is pasted as a whole into an interactive bash on a terminal of 80 columns.
 //!   `RECIPES_SHELL='zsh -f'` selects another shell, and `--nocapture` shows the screen.
 //! - A block `text` is the response to the block `sh` before it. Its lines must appear in that
 //!   order, and `...` stands for any text. An error that the response does not show fails the test.
-//! - All pages run one after the other on one server, with the default ports and one database.
+//! - In a demo, the lines that begin with `#>` are the response.
+//! - The tutorial and the demos run one after the other on one server, with the default ports and
+//!   one database.
 //! - `cargo run` starts the program under test.
 //!
 //! Examples must wait for a condition, never for a time, because the machine may be busy. For the
@@ -43,12 +46,12 @@ fn every_block_of_the_readme_runs_as_printed() {
     terminal.run(&format!("export PIP_NO_INDEX=1 PIP_FIND_LINKS='{wheels}'"));
 
     let _server = computer.serve(&steps[0].commands, "http://127.0.0.1:2379");
-    let screen = terminal.follow(&steps[1..]);
+    assert_eq!(steps[1].commands, "cargo xtask test", "this is the command that runs this test");
+    let screen = terminal.follow(&steps[2..]);
 
     let responses: Vec<_> = screen.iter().filter(|line| line.starts_with("{\"amount\"")).collect();
     assert_eq!(responses[0], responses[1]);
-    // Once from `charges.log`, and once from the checkout.
-    assert_eq!(screen.iter().filter(|line| *line == "charged").count(), 2);
+    assert_eq!(screen.iter().filter(|line| *line == "charged").count(), 1);
 }
 
 /// Replaces each Python block by a command that saves it under the name that the page gives.
@@ -72,10 +75,10 @@ fn the_readme_the_site_and_the_tour_describe_tenure_in_the_same_words() {
     assert!(page("docs/README.md").contains(&description));
 
     let table = section(&readme, "## What Tenure is for");
-    let rows: Vec<_> = table.lines().filter(|line| line.starts_with("| **")).collect();
+    let rows: Vec<_> = table.lines().filter(|line| line.contains("](docs/tour/")).collect();
     assert_eq!(rows.len(), tenure_tour::GROUPS.len());
     for (row, (subject, stories)) in rows.iter().zip(tenure_tour::GROUPS) {
-        assert!(row.starts_with(&format!("| **{subject}** |")), "{row}");
+        assert!(row.starts_with(&format!("| {subject} |")), "{row}");
         assert!(stories.iter().any(|story| row.contains(&format!("[`{}`]", story.name))), "{row}");
     }
 }
@@ -85,33 +88,54 @@ fn the_readme_has_the_figures_of_the_payments_report() {
     let readme = page("README.md");
     let report = page("docs/internals/payments.md");
 
-    for (route, protection) in [("no protection", "none"), ("middleware", "Tenure")] {
+    let figures_of = |route: &str| {
         let row = report.lines().find(|row| row.starts_with(&format!("| {route} | neither |")));
         let cells: Vec<_> = row.unwrap().split(" | ").collect();
         let [_, _, payments, doubled, _, _, undecided, ..] = cells[..] else { panic!("{cells:?}") };
+        (payments, doubled, undecided)
+    };
 
-        let start = format!("| no keys or lookups | {protection} | {payments} | **{doubled}**");
-        let end = format!("| {undecided} |");
-        assert!(
-            readme.lines().any(|row| row.starts_with(&start) && row.ends_with(&end)),
-            "{start}"
-        );
-    }
+    let (payments, unprotected, _) = figures_of("no protection");
+    let (_, doubled, undecided) = figures_of("middleware");
+
+    let sentences = format!(
+        "{unprotected} of {payments} payments were charged twice without Tenure. With Tenure, a \
+         restore doubled {doubled}, and {undecided} needed a decision."
+    );
+    assert!(readme.contains(&sentences), "{sentences}");
+}
+
+/// The names of the directories in `examples/shell`, each of which has a demo.
+fn shell_examples() -> Vec<String> {
+    let entries = fs::read_dir(root().join("examples/shell")).unwrap().map(Result::unwrap);
+    let directories = entries.filter(|entry| entry.path().is_dir());
+    let mut names: Vec<_> = directories.map(|it| it.file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
 }
 
 #[test]
-fn the_page_about_a_postgresql_table_shows_the_code_that_was_tested() {
-    let text = page("docs/start/postgres-table.md");
-    let tested = page("tests/cluster/shop_control.go");
+fn the_guide_to_the_shell_links_to_every_demo_and_shows_only_their_commands() {
+    let guide = page("docs/guides/shell.md");
+    let mut tested = String::new();
+    for name in shell_examples() {
+        let directory = format!("examples/shell/{name}");
+        assert!(guide.contains(&format!("{directory}/demo.sh)")), "no link to {directory}");
 
-    for (_, block) in blocks(section(&text, "## With a table")) {
-        assert!(tested.contains(block), "{block}");
+        for file in fs::read_dir(root().join(directory)).unwrap() {
+            tested += &fs::read_to_string(file.unwrap().path()).unwrap();
+        }
+    }
+
+    // The first block starts a demo.
+    for line in blocks(&guide).skip(1).flat_map(|(_, block)| block.lines()) {
+        assert!(tested.contains(line), "no demo runs `{line}`");
     }
 }
 
 #[test]
 #[ignore = "needs PostgreSQL, curl, script, Python, user namespaces"]
-fn the_tutorial_and_all_recipes_work_one_after_the_other() {
+fn the_tutorial_and_all_demos_work_one_after_the_other() {
     let (postgres, computer) = (Postgres::start(), Computer::new());
     let tutorial = page("docs/start/tutorial.md");
     let tutorial_steps = steps(&tutorial.replace(section(&tutorial, "## Three machines"), ""));
@@ -123,17 +147,15 @@ fn the_tutorial_and_all_recipes_work_one_after_the_other() {
     ));
     terminal.follow(&tutorial_steps[1..]);
 
-    let index = page("docs/recipes/README.md");
-    let recipes: Vec<_> =
-        index.lines().filter_map(|row| row.strip_suffix(") |")?.rsplit('(').next()).collect();
-    let files = fs::read_dir(root().join("docs/recipes")).unwrap().count();
-    assert_eq!(
-        recipes.len() + 1,
-        files,
-        "the table in docs/recipes/README.md must list every recipe"
-    );
-    for recipe in recipes {
-        terminal.follow(&steps(&page(&format!("docs/recipes/{recipe}"))));
+    for name in shell_examples() {
+        let demo = format!("examples/shell/{name}/demo.sh");
+        let script = page(&demo);
+        let responses = script.lines().filter_map(|line| line.strip_prefix("#> "));
+
+        terminal.follow(&[Step {
+            commands: format!("bash '{}'", root().join(demo).display()),
+            expected_output: responses.map(String::from).collect(),
+        }]);
     }
 }
 
@@ -404,7 +426,7 @@ impl<'c> Operator<'c> {
 /// The program `make-report` does not exist, so this script fails after its first step.
 #[test]
 fn a_report_that_fails_leaves_the_last_one_unchanged() {
-    let (directory, page) = (tempfile::tempdir().unwrap(), page("docs/guides/guards-objects.md"));
+    let (directory, page) = (tempfile::tempdir().unwrap(), page("docs/guides/guards.md"));
     let (_, script) = blocks(&page).find(|(_, block)| block.contains("make-report")).unwrap();
     let report = directory.path().join("report.json");
     fs::write(&report, "the last one").unwrap();

@@ -283,7 +283,7 @@ async fn the_second_run_of_the_readme_prints_the_receipt_without_a_charge_or_a_m
 
 #[tokio::test]
 #[rustfmt::skip]
-async fn the_tutorial_writes_under_its_lock() -> Result<(), Error> {
+async fn the_guides_holder_writes_under_its_lock() -> Result<(), Error> {
     let server = TestServer::start().await;
     let (endpoint, result) = (server.endpoint(), "42 orders");
 
