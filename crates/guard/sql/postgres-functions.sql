@@ -14,6 +14,12 @@
 --   select tenure_unprotect('report');             removes the protection
 --   select tenure_reset('reports/nightly', 34);    accepts token 34 again, after one of another cluster
 --
+-- A protected table needs its fence for each row that changes, also through a view or a cascading
+-- foreign key, and for `truncate`. Its writers must be able to select from tenure_fence. After you
+-- attach a partition, call tenure_protect again, or a `truncate` of that partition passes. Tables
+-- that others inherit from cannot be protected. To load only the data of a dump, use
+-- `--disable-triggers`, or remove the protection first.
+--
 -- Some proxies send each `select` to a replica. A write can call the fence itself:
 --   update stock set left_over = 4 where id = 7 and tenure_fence('reports/nightly', 34) = 34;
 --
@@ -57,11 +63,31 @@ declare
   advice text := 'Stop this work. If it is still needed, take the lock again and begin anew with the new token.';
   writer xid;
   callers text;
+  own constant bigint := pg_current_xact_id()::text::bigint;
+  can_skip_locked constant boolean := current_setting('transaction_isolation') = 'read committed';
+  seen record;
+  distance bigint;
+  is_own boolean;
 begin
-  -- This needs no savepoint of its own, but under REPEATABLE READ it may fail.
-  if current_setting('transaction_isolation') = 'read committed' then
-    select * into stored from tenure_fence f where f.resource = $1 for update skip locked;
+  -- This lock needs no savepoint of its own, but under REPEATABLE READ it may fail.
+  if can_skip_locked then
+    select f as fence, f.xmin into seen from tenure_fence f where f.resource = $1 for update skip locked;
+  else
+    select f as fence, f.xmin into seen from tenure_fence f where f.resource = $1;
   end if;
+
+  -- Find out whether this transaction has written the row, as tenure_require_fence does.
+  distance := (seen.xmin::text::bigint - own) & 4294967295;
+  is_own := distance = 0;
+  if distance between 1 and 2147483647 then
+    begin
+      is_own := pg_xact_status((own + distance)::text::xid8) = 'in progress';
+    exception when invalid_parameter_value then
+      null;
+    end;
+  end if;
+
+  if can_skip_locked or is_own then stored := seen.fence; end if;
   if stored.resource is null then
     -- The resource is new, or another transaction has its row: wait for that one.
     begin
@@ -93,7 +119,10 @@ begin
       when $2 = stored.token and $3 <= stored.seq then
         format('operation %s under token %s for "%s" came before: the last one is %s', $3, $2, $1, stored.seq)
     end;
-    if problem is null then
+    if problem is null and is_own and $2 = stored.token and $3 is null and ($4 is null or stored.issuer = $4) then
+      -- In a `where`, this runs for each row. Each write would leave a version that later calls must pass.
+      return $2;
+    elsif problem is null then
       update tenure_fence f set token = $2, seq = coalesce($3, case when $2 = f.token then f.seq end),
         issuer = coalesce(f.issuer, $4), used_at = clock_timestamp() where f.resource = $1;
       return $2;
@@ -178,6 +207,11 @@ begin
     end;
   end if;
 
+  -- A statement that changes no row may never have called the fence in its `where`.
+  if has_passed is not true and tg_level = 'STATEMENT' and tg_op <> 'TRUNCATE' then
+    has_passed := not exists (select from changed_rows);
+  end if;
+
   if has_passed is not true then
     problem := format('table "%s" is protected: run `select tenure_fence(%L, TOKEN)` first, in the same '
       'transaction as the write', tg_table_name, tg_argv[0]);
@@ -198,6 +232,7 @@ language plpgsql set lock_timeout = '5s' as $$
 declare
   kind "char" := (select relkind from pg_class where oid = $1);
   part regclass;
+  event text;
 begin
   if kind is null or kind not in ('r', 'p') or coalesce($2, '') = '' then
     raise exception 'tenure_protect needs a table and a resource, such as tenure_protect(''prices'', ''pricing'')';
@@ -211,9 +246,25 @@ begin
     raise exception 'cannot protect %: it has the fence of another resource. Call tenure_unprotect first', $1;
   end if;
 
-  -- PostgreSQL copies a row trigger to all partitions, even to later ones, but no statement trigger.
-  execute format('create or replace trigger tenure_protect before insert or update or delete on %s
-    for each row execute function tenure_require_fence(%L)', $1, $2);
+  if kind = 'p' or exists (select from pg_inherits where inhrelid = $1) then
+    -- PostgreSQL copies a row trigger to all partitions, even to later ones, but no statement trigger.
+    -- And a write through a parent fires only the row triggers of its child.
+    execute format('create or replace trigger tenure_protect before insert or update or delete on %s
+      for each row execute function tenure_require_fence(%L)', $1, $2);
+  else
+    -- One check for each statement is much cheaper. It comes last, because the fence may be in the `where`.
+    foreach event in array '{insert, update, delete}'::text[] loop
+      execute format('create or replace trigger tenure_protect_%1$s after %1$s on %2$s
+        referencing %3$s table as changed_rows execute function tenure_require_fence(%4$L)',
+        event, $1, case event when 'delete' then 'old' else 'new' end, $2);
+    end loop;
+
+    -- This never fires. PostgreSQL refuses to give a table with such a trigger a parent, whose writes
+    -- would pass by the other three.
+    execute format('create or replace trigger tenure_protect after delete on %s referencing old table as changed_rows
+      for each row when (false) execute function tenure_require_fence(%L)', $1, $2);
+  end if;
+
   for part in select $1 union select relid from pg_partition_tree($1) loop
     execute format('create or replace trigger tenure_protect_truncate before truncate on %s
       execute function tenure_require_fence(%L)', part, $2);
@@ -228,6 +279,8 @@ begin
   -- The parent comes first, because its row trigger takes the copies with it.
   for part in select $1 union all select relid from pg_partition_tree($1) where level > 0 loop
     execute format('drop trigger if exists tenure_protect on %1$s;
+      drop trigger if exists tenure_protect_insert on %1$s; drop trigger if exists tenure_protect_update on %1$s;
+      drop trigger if exists tenure_protect_delete on %1$s;
       drop trigger if exists tenure_protect_truncate on %1$s', part);
   end loop;
 end $$;

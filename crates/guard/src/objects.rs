@@ -40,6 +40,10 @@
 //! [`GuardedStore::open`] tests them with the object `tenure-probe` in the same directory, and
 //! fails if they do not work.
 //!
+//! The S3 client of `object_store` needs its feature `aws`, which uses `aws-lc-rs` for TLS. To use
+//! `ring` instead, choose the features `aws-base`, `reqwest` and `ring`, give `reqwest` the feature
+//! `rustls-no-provider`, and install the provider of `rustls::crypto::ring` at the start.
+//!
 //! # Limits
 //!
 //! - All readers must skip the first line. [`GuardedStore::read`] does this.

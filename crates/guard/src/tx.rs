@@ -88,7 +88,8 @@ impl<DB: Dialect> Tx<DB> {
     /// # Errors
     /// [`Error::Blocked`], or an error of the database.
     pub async fn begin(pool: &Pool<DB>) -> Result<Self, Error> {
-        // This runs in its own task, so that it finishes even if the caller is cancelled.
+        // This runs in its own task, so that it finishes even if the caller is cancelled. A
+        // cancelled `begin` of sqlx can leave a connection in the pool that loses later writes.
         // Otherwise, on MySQL, the pool could get back a connection that is still in this
         // transaction.
         let pool = pool.clone();

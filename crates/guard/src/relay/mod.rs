@@ -7,9 +7,10 @@
 //! least 7 days after the job. So a relay may be killed at any time, and several may run at once: a
 //! row that is sent again does not create a second job.
 //!
-//! The relay works in *sweeps*. Each sweep sends the oldest due rows of every queue, one page for
-//! each, so that a backlog or a full queue holds up no other queue. The relay keeps no position
-//! between sweeps, because transactions do not commit in the order of their ids.
+//! The relay works in *sweeps*. Each sweep sends the oldest due rows of every queue, at most a page
+//! for each, so that a backlog or a full queue holds up no other queue. Queues with few rows share
+//! a page, and its statements. The relay keeps no position between sweeps, because transactions do
+//! not commit in the order of their ids.
 //!
 //! - The rows of a queue are sent in order, and none before the earlier ones have arrived.
 //! - If a row can never be sent, the relay writes the reason into its column `refused`, and
@@ -33,12 +34,13 @@ mod table;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use sqlx::Connection;
 use tenure_client::{Client, Code, Error as ClientError, v1};
 use tokio::sync::watch;
 
 use self::row::DueRow;
-use self::table::{CONNECT_TIMEOUT, DatabaseTime, PAGE_ROWS, Table};
+use self::table::{CONNECT_TIMEOUT, DatabaseTime, PAGE_ROWS, QUEUES_AT_ONCE, Table};
 use crate::dialect::Dialect;
 use crate::{Pack, tx};
 
@@ -196,7 +198,10 @@ struct Stall {
     is_reported: bool,
 }
 
-/// What has become of one page. The rows that it does not name stay in the outbox.
+/// Queues, each with the keys of its oldest due rows. Together they have at most [`PAGE_ROWS`].
+type Page = Vec<(String, Vec<String>)>;
+
+/// What has become of a queue's rows in a page. The rows that it does not name stay in the outbox.
 #[derive(Default)]
 struct PageOutcome<'a> {
     sent: Vec<&'a DueRow>,
@@ -332,18 +337,23 @@ impl<DB: Dialect> Relay<DB> {
         self.bind_destination().await?;
 
         let mut sweep = Sweep::default();
-        for queue in queues {
-            let sent_before = sweep.sent;
-            let wait = match self.relay_page(&queue, now, &mut sweep).await {
-                Err(Error::Database(tx::Error::Blocked(_))) => Some(ROW_IS_LOCKED.to_owned()),
-                wait => wait?,
-            };
+        for queues in queues.chunks(QUEUES_AT_ONCE) {
+            let mut pages = pages_of(self.table.oldest_keys(queues, now).await?);
 
-            match &wait {
-                Some(reason) if sweep.sent == sent_before => self.note_stall(&queue, reason),
-                _ => self.end_stall(&queue),
+            while let Some(page) = pages.pop() {
+                match self.relay_page(&page, now, &mut sweep).await {
+                    // A locked row must hold up only its own queue.
+                    Err(Error::Database(tx::Error::Blocked(_))) if page.len() > 1 => {
+                        pages.extend(page.into_iter().map(|queue| vec![queue]));
+                    }
+                    Err(Error::Database(tx::Error::Blocked(_))) => {
+                        let (queue, _) = &page[0];
+                        self.note_stall(queue, ROW_IS_LOCKED);
+                        sweep.waiting.insert(queue.clone(), ROW_IS_LOCKED.to_owned());
+                    }
+                    result => result?,
+                }
             }
-            sweep.waiting.extend(wait.map(|reason| (queue, reason)));
         }
         Ok(sweep)
     }
@@ -388,31 +398,42 @@ impl<DB: Dialect> Relay<DB> {
         }
     }
 
-    /// Sends the oldest due rows of a queue, and counts them in `sweep`. Returns the reason if some
-    /// must wait.
+    /// Sends the rows of a page, those of all its queues at once, and adds the results to `sweep`.
     async fn relay_page(
-        &self,
-        queue: &str,
+        &mut self,
+        page: &Page,
         now: DatabaseTime,
         sweep: &mut Sweep,
-    ) -> Result<Option<String>, Error> {
-        let rows = self.table.due_rows(queue, now).await?;
-        let outcome = self.send_rows(queue, &rows, now).await;
+    ) -> Result<(), Error> {
+        let keys = page.iter().flat_map(|(_, keys)| keys).map(String::as_str);
+        let rows = self.table.due_rows(keys, now).await?;
+        let sending = rows.iter().map(|(queue, rows)| self.send_rows(queue, rows, now));
+        let outcomes = join_all(sending).await;
 
-        self.table.delete(&outcome.sent).await?;
-        sweep.sent += outcome.sent.len();
-        self.status.send_modify(|status| status.sent_rows += outcome.sent.len() as u64);
-        for (row, reason) in &outcome.refused {
-            self.table.mark_refused(row, reason).await?;
-            sweep.refused += 1;
-            log!("warning: row {} for queue `{queue}` is refused: {reason}", row.id);
-        }
+        let sent: Vec<_> = outcomes.iter().flat_map(|outcome| &outcome.sent).copied().collect();
+        self.table.delete(&sent).await?;
+        sweep.sent += sent.len();
+        self.status.send_modify(|status| status.sent_rows += sent.len() as u64);
 
-        match outcome.error {
-            // Tenure cannot be reached, so the other queues need no try.
-            Some(error) if error.problem().is_none() => Err(error.into()),
-            error => Ok(error.map(|error| error.to_string())),
+        for (queue, outcome) in rows.keys().zip(outcomes) {
+            for (row, reason) in &outcome.refused {
+                self.table.mark_refused(row, reason).await?;
+                sweep.refused += 1;
+                log!("warning: row {} for queue `{queue}` is refused: {reason}", row.id);
+            }
+
+            let wait = match outcome.error {
+                // Tenure cannot be reached, so the other queues need no try.
+                Some(error) if error.problem().is_none() => return Err(error.into()),
+                error => error.map(|error| error.to_string()),
+            };
+            match &wait {
+                Some(reason) if outcome.sent.is_empty() => self.note_stall(queue, reason),
+                _ => self.end_stall(queue),
+            }
+            sweep.waiting.extend(wait.map(|reason| (queue.clone(), reason)));
         }
+        Ok(())
     }
 
     /// Enqueues rows in their order, until one of them must wait.
@@ -504,6 +525,25 @@ impl<DB: Dialect> Relay<DB> {
             log!("the rows for queue `{queue}` are being sent again");
         }
     }
+}
+
+/// Fills pages with whole queues. The first page comes last, so that it is popped first.
+fn pages_of(keys_by_queue: BTreeMap<String, Vec<String>>) -> Vec<Page> {
+    let mut pages: Vec<Page> = Vec::new();
+    let mut rows = 0;
+
+    for (queue, keys) in keys_by_queue {
+        rows += keys.len();
+        match pages.last_mut() {
+            Some(page) if rows <= PAGE_ROWS => page.push((queue, keys)),
+            _ => {
+                rows = keys.len();
+                pages.push(vec![(queue, keys)]);
+            }
+        }
+    }
+    pages.reverse();
+    pages
 }
 
 /// Why a row that has added no job may still be work that someone expects.

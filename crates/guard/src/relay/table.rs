@@ -7,6 +7,7 @@
 //! others from its rows. So each statement is a transaction of its own, and those that lock return
 //! too little to fill a socket's buffer.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,10 @@ use crate::Pack;
 use crate::dialect::{ConnectOptions, Dialect, Value};
 use crate::tx;
 
-/// The number of rows in a page. The statements `due_keys` have the same limit.
+/// The number of rows in a page, and the most that one queue sends in a sweep.
 pub(super) const PAGE_ROWS: usize = 100;
+/// The number of queues whose oldest rows one statement finds.
+pub(super) const QUEUES_AT_ONCE: usize = 16;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,9 +40,11 @@ struct Statements {
     now: &'static str,
     /// The queues that have a row which is due at `$1`.
     due_queues: &'static str,
-    /// The `row_key`s of the first page of queue `$1` at time `$2`. It must not return a row that
-    /// an open transaction has deleted or postponed, or a cancelled job would be sent.
-    due_keys: &'static str,
+    /// The statements of [`oldest_keys`], for one queue and for each larger number.
+    oldest_keys: fn() -> &'static [String; QUEUES_AT_ONCE],
+    /// The queue and the key of each row of a page that is still due at `$101`. It must not return
+    /// a row that an open transaction has deleted or postponed, or a cancelled job would be sent.
+    still_due: fn() -> &'static str,
     /// The earliest `send_at_unix_ms` of all rows that are not refused.
     earliest_send_at: &'static str,
     count_refused: &'static str,
@@ -84,11 +89,8 @@ const POSTGRES: Statements = Statements {
     ),
     now: "select floor(extract(epoch from clock_timestamp()) * 1000)::bigint::text",
     due_queues: DUE_QUEUES_BY_JUMPS,
-    due_keys: "
-        select row_key from tenure_outbox
-        where refused is null and queue = $1 and send_at_unix_ms <= $2
-        order by send_at_unix_ms, id limit 100
-        for update nowait",
+    oldest_keys: || &OLDEST_KEYS,
+    still_due: || &STILL_DUE_POSTGRES,
     earliest_send_at: EARLIEST_BY_JUMPS,
     count_refused: COUNT_REFUSED,
     read: || &READ_POSTGRES_PAGE,
@@ -108,16 +110,8 @@ const MYSQL: Statements = Statements {
     due_queues: "
         select queue from tenure_outbox force index (tenure_outbox_due)
         group by is_refused, queue having is_refused = 0 and min(send_at_unix_ms) <= $1",
-    due_keys: "
-        select o.row_key
-        from (
-            select id, send_at_unix_ms from tenure_outbox force index (tenure_outbox_due)
-            where is_refused = 0 and queue = $1 and send_at_unix_ms <= $2
-            order by send_at_unix_ms, id limit 100
-        ) due
-        straight_join tenure_outbox o force index (primary)
-            on o.id = due.id and o.send_at_unix_ms = due.send_at_unix_ms
-        for update nowait",
+    oldest_keys: || &OLDEST_KEYS_BY_INDEX,
+    still_due: || &STILL_DUE_MYSQL,
     earliest_send_at: "
         select cast(min(earliest) as char) from (
             select min(send_at_unix_ms) as earliest
@@ -136,17 +130,28 @@ const SQLITE: Statements = Statements {
     begin: None,
     now: "select cast(cast((julianday('now') - 2440587.5) * 86400000 + 0.5 as integer) as text)",
     due_queues: DUE_QUEUES_BY_JUMPS,
+    oldest_keys: || &OLDEST_KEYS,
     // SQLite has one writer at a time, and `check_writable` has waited for it.
-    due_keys: "
-        select row_key from tenure_outbox
-        where refused is null and queue = $1 and send_at_unix_ms <= $2
-        order by send_at_unix_ms, id limit 100",
+    still_due: || &STILL_DUE_SQLITE,
     earliest_send_at: EARLIEST_BY_JUMPS,
     count_refused: COUNT_REFUSED,
     read: || &READ_SQLITE_PAGE,
     delete: || &DELETE_PAGE,
 };
 
+static OLDEST_KEYS: LazyLock<[String; QUEUES_AT_ONCE]> = LazyLock::new(|| {
+    std::array::from_fn(|at| oldest_keys("tenure_outbox where refused is null", at + 1))
+});
+static OLDEST_KEYS_BY_INDEX: LazyLock<[String; QUEUES_AT_ONCE]> = LazyLock::new(|| {
+    let from = "tenure_outbox force index (tenure_outbox_due) where is_refused = 0";
+    std::array::from_fn(|at| oldest_keys(from, at + 1))
+});
+static STILL_DUE_POSTGRES: LazyLock<String> =
+    LazyLock::new(|| still_due("tenure_outbox") + " for update nowait");
+static STILL_DUE_MYSQL: LazyLock<String> = LazyLock::new(|| {
+    still_due("tenure_outbox force index (tenure_outbox_row_key)") + " for update nowait"
+});
+static STILL_DUE_SQLITE: LazyLock<String> = LazyLock::new(|| still_due("tenure_outbox"));
 static READ_POSTGRES_PAGE: LazyLock<String> =
     LazyLock::new(|| read_page("floor(extract(epoch from created_at) * 1000)"));
 static READ_MYSQL_PAGE: LazyLock<String> =
@@ -159,6 +164,32 @@ static DELETE_PAGE_BY_INDEX: LazyLock<String> = LazyLock::new(|| {
     let table = "tenure_outbox o force index (tenure_outbox_row_key)";
     format!("delete o from {table} where {}", has_key_of_page())
 });
+
+/// `coalesce` and `+ 0` keep the planner from searching the index of all due rows.
+fn still_due(table: &str) -> String {
+    format!(
+        "select queue, row_key from {table}
+         where {} and coalesce(length(refused), -1) < 0 and send_at_unix_ms + 0 <= ${}",
+        has_key_of_page(),
+        PAGE_ROWS + 1
+    )
+}
+
+/// Selects the queue and the key of the oldest due rows of several queues. Each has two parameters:
+/// its name, and the time.
+fn oldest_keys(from_unrefused: &str, queues: usize) -> String {
+    let parts = (1..=queues).map(|number| {
+        format!(
+            "select * from (
+                select queue, row_key from {from_unrefused} and queue = ${} and send_at_unix_ms <= ${}
+                order by send_at_unix_ms, id limit {PAGE_ROWS}
+            ) queue_{number}",
+            2 * number - 1,
+            2 * number
+        )
+    });
+    parts.collect::<Vec<_>>().join(" union all ")
+}
 
 /// Selects the columns of [`parse_row`]. A cast column must not keep its name, or PostgreSQL would
 /// sort the rows by its text.
@@ -258,20 +289,43 @@ impl<DB: Dialect> Table<DB> {
         Ok(first_column(rows).collect())
     }
 
-    /// The oldest due rows of a queue. Fails with [`tx::Error::Blocked`] if an open transaction has
-    /// changed one of them.
-    pub(super) async fn due_rows(
+    /// The keys of the oldest due rows of 1 to [`QUEUES_AT_ONCE`] queues. This locks nothing.
+    pub(super) async fn oldest_keys(
         &self,
-        queue: &str,
+        queues: &[String],
         now: DatabaseTime,
-    ) -> Result<Vec<DueRow>, Error> {
-        let values = [Value::Text(Some(queue)), Value::Number(Some(now.unix_ms))];
-        let keys: Vec<_> =
-            first_column(self.run(Self::STATEMENTS.due_keys, &values).await?).collect();
+    ) -> Result<BTreeMap<String, Vec<String>>, Error> {
+        let time = Value::Number(Some(now.unix_ms));
+        let values: Vec<_> =
+            queues.iter().flat_map(|queue| [Value::Text(Some(queue)), time]).collect();
+        let sql = &(Self::STATEMENTS.oldest_keys)()[queues.len() - 1];
 
-        let rows =
-            self.run_for_page((Self::STATEMENTS.read)(), keys.iter().map(String::as_str)).await?;
-        rows.into_iter().map(|row| parse_row(row).ok_or_else(unreadable)).collect()
+        let mut keys = BTreeMap::<_, Vec<_>>::new();
+        for (queue, key) in pairs(self.run(sql, &values).await?) {
+            keys.entry(queue).or_default().push(key);
+        }
+        Ok(keys)
+    }
+
+    /// The rows of a page that are still due, in order, by their queue. Fails with
+    /// [`tx::Error::Blocked`] if an open transaction has changed one of them.
+    pub(super) async fn due_rows<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a str>,
+        now: DatabaseTime,
+    ) -> Result<BTreeMap<String, Vec<DueRow>>, Error> {
+        let time = [Value::Number(Some(now.unix_ms))];
+        let due = self.run_for_page((Self::STATEMENTS.still_due)(), keys, &time).await?;
+        let queues: BTreeMap<_, _> = pairs(due).map(|(queue, key)| (key, queue)).collect();
+
+        let keys = queues.keys().map(String::as_str);
+        let mut rows = BTreeMap::<_, Vec<_>>::new();
+        for row in self.run_for_page((Self::STATEMENTS.read)(), keys, &[]).await? {
+            let row = parse_row(row).ok_or_else(unreadable)?;
+            let queue = queues.get(&row.row_key).ok_or_else(unreadable)?;
+            rows.entry(queue.clone()).or_default().push(row);
+        }
+        Ok(rows)
     }
 
     /// Fails if the relay cannot delete or mark rows, because it lacks permission or the database
@@ -285,7 +339,7 @@ impl<DB: Dialect> Table<DB> {
 
     pub(super) async fn delete(&self, rows: &[&DueRow]) -> Result<(), Error> {
         let keys = rows.iter().map(|row| &*row.row_key);
-        self.run_for_page((Self::STATEMENTS.delete)(), keys).await.map(drop)
+        self.run_for_page((Self::STATEMENTS.delete)(), keys, &[]).await.map(drop)
     }
 
     pub(super) async fn mark_refused(&self, row: &DueRow, reason: &str) -> Result<(), Error> {
@@ -323,16 +377,19 @@ impl<DB: Dialect> Table<DB> {
         self.run(update, &[Value::Text(Some(destination))]).await.map(drop)
     }
 
-    /// Runs a statement that takes the keys of a whole page. A shorter page repeats its first key.
+    /// Runs a statement that takes the keys of a whole page, and then `more`. A shorter page
+    /// repeats its first key.
     async fn run_for_page<'a>(
         &self,
         sql: &'static str,
         keys: impl Iterator<Item = &'a str>,
+        more: &[Value<'a>],
     ) -> Result<Vec<TextRow>, Error> {
         let mut values: Vec<_> = keys.map(|key| Value::Text(Some(key))).collect();
         let Some(&first) = values.first() else { return Ok(Vec::new()) };
 
         values.resize(PAGE_ROWS, first);
+        values.extend(more);
         self.run(sql, &values).await
     }
 
@@ -374,6 +431,13 @@ fn needs_tls_for_password(error: &sqlx::Error) -> bool {
 
 fn first_column(rows: Vec<TextRow>) -> impl Iterator<Item = String> {
     rows.into_iter().filter_map(|row| row.into_iter().next().flatten())
+}
+
+fn pairs(rows: Vec<TextRow>) -> impl Iterator<Item = (String, String)> {
+    rows.into_iter().filter_map(|row| {
+        let [first, second] = row.try_into().ok()?;
+        first.zip(second)
+    })
 }
 
 fn first_number(rows: Vec<TextRow>) -> Option<i64> {

@@ -35,6 +35,7 @@ tests! {
     large_rows_are_sent_in_several_calls: sqlite;
     a_sweep_skips_the_rows_that_are_not_due: mysql;
     a_backlog_holds_up_no_other_queue: postgres mysql sqlite;
+    one_sweep_serves_many_queues: postgres mysql sqlite;
     a_backlog_waits_at_a_full_queue: postgres mysql sqlite;
     a_key_that_is_issued_again_is_reported_but_a_row_that_is_sent_again_is_not: postgres mysql sqlite;
     the_status_has_the_oldest_due_row_and_the_refused_ones: postgres mysql sqlite;
@@ -474,6 +475,19 @@ async fn a_sweep_skips_the_rows_that_are_not_due<DB: TestDialect>() {
                      where table_schema = database() and table_name = 'tenure_outbox'";
     let rows_read: u64 = database.query_column(rows_read).await[0].parse().unwrap();
     assert!(rows_read < 1_000, "{rows_read}");
+}
+
+async fn one_sweep_serves_many_queues<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    for queue in numbers(41) {
+        post_all(&home, &queue, numbers(3).map(NewJob::new)).await;
+    }
+
+    assert_eq!(sweep(&home, &tenure).await.sent, 123);
+    for queue in numbers(41) {
+        let jobs = tenure.jobs(&queue, "ready").await.unwrap();
+        assert!(jobs.into_iter().map(|job| job.payload).eq(numbers(3)), "{queue}");
+    }
 }
 
 async fn a_backlog_holds_up_no_other_queue<DB: TestDialect>() {

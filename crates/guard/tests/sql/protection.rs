@@ -10,6 +10,9 @@ tests! {
     every_kind_of_write_needs_the_fence: postgres;
     a_fence_that_has_ended_does_not_count: postgres;
     every_form_of_the_fence_counts: postgres;
+    a_fence_for_many_rows_writes_its_own_row_once: postgres;
+    a_statement_without_rows_needs_no_fence: postgres;
+    a_protected_table_gets_no_parent: postgres;
     the_fence_of_another_session_does_not_count: postgres;
     a_person_follows_the_hint_and_the_holder_keeps_its_token: postgres;
     the_protection_is_replaced_only_after_it_was_removed: postgres;
@@ -124,6 +127,44 @@ async fn every_form_of_the_fence_counts<DB: TestDialect>() {
     }
 
     assert_eq!(line.query_column(CENTS).await, ["105"]);
+}
+
+async fn a_fence_for_many_rows_writes_its_own_row_once<DB: TestDialect>() {
+    let (_home, mut line) = prices::<DB>().await;
+    let more = "insert into prices select item, 1 from generate_series(100, 599) item";
+    line.run(&format!("begin; {FENCE}; {more}; commit")).await;
+    let writes =
+        "select cast(pg_stat_get_xact_tuples_updated(cast('tenure_fence' as regclass)) as text)";
+
+    for level in ["read committed", "repeatable read"] {
+        line.run(&format!("begin isolation level {level}")).await;
+        let before: u64 = line.query_column(writes).await[0].parse().unwrap();
+
+        assert_eq!(line.run(&format!("{WRITE} where tenure_fence('pricing', 35) = 35")).await, 501);
+        assert_eq!(line.query_column(writes).await, [(before + 1).to_string()]);
+        assert_fails(&mut line, FENCE, "35").await;
+        line.run("rollback").await;
+    }
+}
+
+async fn a_statement_without_rows_needs_no_fence<DB: TestDialect>() {
+    let (_home, mut line) = prices::<DB>().await;
+
+    let fenced = format!("{WRITE} where item = 8 and tenure_fence('pricing', 34) = 34");
+    assert_eq!(line.run(&fenced).await, 0);
+}
+
+/// A write through a parent would fire none of the table's statement triggers.
+async fn a_protected_table_gets_no_parent<DB: TestDialect>() {
+    let (_home, mut line) = prices::<DB>().await;
+    line.run("create table parts (like prices) partition by range (item)").await;
+    line.run("create table ancestor (like prices)").await;
+
+    for adoption in
+        ["alter table parts attach partition prices default", "alter table prices inherit ancestor"]
+    {
+        assert_fails(&mut line, adoption, "tenure_protect").await;
+    }
 }
 
 async fn the_fence_of_another_session_does_not_count<DB: TestDialect>() {
