@@ -195,6 +195,12 @@ EXAMPLES = {
         "Count a download, unless that would exceed a limit of 100.",
         'counters:add {"name": "downloads", "delta": 1, "max": 100}',
     ],
+    "Crashes": [
+        "Report that the last instance of a service has crashed, see it listed, and dismiss it.",
+        'crashes:report {"kind": "service", "name": "web", "process": "web-1", "reason": "exit code 3"}',
+        "crashes show crashes kind name process reason",
+        'crashes:dismiss {"kind": "service", "name": "web"}',
+    ],
     "Idempotency": [
         "Begin a key, do the work, and store its result. A retry then gets the result instead of a new attempt.",
         'idempotency:begin {"key": "charge-7f3a9c1e-52b8-4d06"}',

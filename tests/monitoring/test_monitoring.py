@@ -79,6 +79,7 @@ CAUSES = {
     "TenureDeadJobs": {'tenure_jobs{state="dead"': 1},
     "TenureJobsStopped": {"tenure_jobs_stopped": 1},
     "TenureUnknownOutcomes": {"tenure_idempotency_undecided": 1},
+    "TenureCrashed": {'tenure_crashed{kind="service"': 1},
     "TenureRelayDown": {"tenure_relay_ready": 0},
     "TenureRelayBehind": {"tenure_relay_oldest_due_seconds": per_minute(60)},
     "TenureRelayRefusedRows": {"tenure_relay_refused_rows": 1},

@@ -159,6 +159,9 @@ fn render_object(object: &Object, facts: &mut FactMap) {
             facts.put("version", current.number);
             facts.put("author", &current.author);
             facts.put("comment", &current.comment);
+            if current.copy_of > 0 {
+                facts.put("copy_of", current.copy_of);
+            }
             facts.put("media_type", &current.media);
             facts.bytes("content", &current.content);
         }

@@ -293,6 +293,8 @@ async fn get(
     let read = move |view: &View<'_>| {
         let found = view.machine.visible_session(view.principal, namespace, id).map(|info| {
             let mut session = to_session(view, &info);
+            session.read_only =
+                view.machine.is_read_only(view.principal, namespace, id).then_some(true);
             if owned {
                 session.owned = owned_objects(view, id);
             }
@@ -380,15 +382,11 @@ fn to_session(view: &View<'_>, info: &SessionInfo) -> v1::Session {
         on_expire: on_expire.into(),
         ttl_ms: info.ttl_ms,
         remaining_ms: view.member.remaining_ms(info.id, view.now).unwrap_or(0),
-        age_ms: view
-            .machine
-            .stamp()
-            .plus(view.member.idle_ms(view.now))
-            .0
-            .saturating_sub(info.created.0),
+        age_ms: view.machine.ms_ago(info.created) + view.member.idle_ms(view.now),
         lease: info.api == SessionApi::Etcd,
         owned_count: info.keys + info.locks + info.others,
         owned: Vec::new(),
+        read_only: None,
     }
 }
 

@@ -29,9 +29,9 @@ use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::verbs;
 use crate::commands::{
-    access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock,
-    log, member, migrate, namespace, once, pool, queue, relay, reserve, restore, schedule, serve,
-    service, session, simulate, status, tour, watch, znode,
+    access, backup, call, certs, completion, config, counter, crash, find, gate, guard, job, kv,
+    lock, log, member, migrate, namespace, once, pool, queue, relay, reserve, restore, schedule,
+    serve, service, session, simulate, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -98,6 +98,9 @@ enum CliCommand {
     /// Register instances of services, and find them
     #[command(subcommand, after_help = service::EXAMPLES)]
     Service(service::ServiceCommand),
+    /// Show the services and elections whose last process has crashed
+    #[command(subcommand, after_help = crash::EXAMPLES)]
+    Crash(crash::CrashCommand),
     /// Show and end the sessions of clients
     #[command(subcommand, after_help = session::EXAMPLES)]
     Session(session::SessionCommand),
@@ -213,7 +216,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Share data",
         &[
             "get", "put", "del", "kv", "watch", "config", "counter", "sequence", "service",
-            "session", "znode", "txn", "call",
+            "crash", "session", "znode", "txn", "call",
         ],
     ),
     (
@@ -498,6 +501,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Watch(args) => block_on(watch::run(common, args)),
         CliCommand::Config(args) => block_on_calls(common, config::run(common, args)),
         CliCommand::Counter(args) => block_on_calls(common, counter::run(common, args)),
+        CliCommand::Crash(args) => block_on_calls(common, crash::run(common, args)),
         CliCommand::Sequence(args) => block_on_calls(common, counter::sequence(common, args)),
         CliCommand::Service(args) => block_on_calls(common, service::run(common, args)),
         CliCommand::Session(args) => block_on_calls(common, session::run(common, args)),

@@ -66,6 +66,7 @@ mod web;
 
 pub use jobs::cleanup::{EndedJob, ReadOutcome, StepOutcome};
 pub use jobs::delivery::Delivery;
+pub use jobs::enqueue_many::{EnqueueManyError, EnqueueOutcome};
 pub use jobs::handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
 pub use jobs::job_failure::JobFailure;
 #[cfg(feature = "json")]

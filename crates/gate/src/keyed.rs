@@ -58,9 +58,10 @@ use hyper::body::Incoming;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    Claim, NOT_STORED_HEADERS, Rejection, RequestFacts, Retry, TRAILER, Verdict, call_status,
-    check_guest_key, event_address, fingerprint, form_field, is_random, leads_to_login, replayed,
-    replayed_trailers, scope, stored_headers, stored_trailers, take_outcome_header,
+    Claim, MEMORY_PER_BODY_BYTE, NOT_STORED_HEADERS, Rejection, RequestFacts, Retry, TRAILER,
+    Verdict, call_status, check_guest_key, event_address, fingerprint, form_field, is_random,
+    leads_to_login, replayed, replayed_trailers, scope, stored_headers, stored_trailers,
+    take_outcome_header,
 };
 use tenure_client::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint,
@@ -126,6 +127,8 @@ const SHORT_RESPONSE_MAX: usize = 1 << 20;
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
 /// The memory budget for fingerprinting large bodies, in KiB.
 pub(crate) const READING_KIB_MAX: usize = 512 << 10;
+/// The most fields of a body that is larger than [`COMPARED_BYTES_MAX`], and must still be parsed.
+const FIELDS_MAX: usize = 1_000_000;
 /// The maximum length of an idempotency record's note, in bytes.
 const NOTE_BYTES_MAX: usize = 256;
 /// How often one request tries to begin an attempt.
@@ -222,6 +225,7 @@ impl GateState {
             .load_for_fingerprint(route, &parts, &body)
             .await
             .map_err(|error| spool_full(&error).into_response())?;
+        check_field_count(&parts, &text).map_err(Rejection::into_response)?;
 
         // Unless a header had the key, the body may have it.
         let key = match (&route.key, header_key) {
@@ -491,11 +495,7 @@ impl GateState {
 
         // A digest is not enough if the key is in the body, or for a multipart form, which has a
         // new boundary in each retry.
-        let is_form = parts
-            .headers
-            .get(CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
-        let must_be_parsed = is_form || matches!(route.key, KeyLocation::Body(_));
+        let must_be_parsed = is_multipart(parts) || matches!(route.key, KeyLocation::Body(_));
         if body.len() > COMPARED_BYTES_MAX && !must_be_parsed {
             let mut digest = Sha256::new();
             let mut at = 0;
@@ -507,8 +507,9 @@ impl GateState {
             return Ok((digest.finalize().to_vec().into(), None));
         }
 
-        // Parsed JSON needs several times the size of its text, so reserve four times as much.
-        let kib = (body.len() / (1024 / 4)).min(READING_KIB_MAX as u64) as u32;
+        // A body that takes the whole budget is alone, and `check_field_count` bounds its need.
+        let needed_kib = body.len() * MEMORY_PER_BODY_BYTE as u64 / 1024;
+        let kib = needed_kib.min(READING_KIB_MAX as u64) as u32;
         let permit = self.reading.acquire_many(kib).await.expect("the semaphore is never closed");
         Ok((body.bytes()?, Some(permit)))
     }
@@ -1236,6 +1237,34 @@ async fn headers_to_store(
     kept.map(|(name, value)| (casing.get(&name).cloned().unwrap_or(name), value))
         .chain(omitted)
         .collect()
+}
+
+/// Refuses a very large body whose fields would not fit into the memory for fingerprinting.
+fn check_field_count(parts: &Parts, text: &[u8]) -> Result<(), Rejection> {
+    if text.len() as u64 <= COMPARED_BYTES_MAX {
+        return Ok(());
+    }
+
+    let fields = block_in_place(|| {
+        if is_multipart(parts) {
+            text.array_windows().filter(|window| **window == *b"\r\n--").count()
+        } else {
+            text.iter().filter(|byte| matches!(byte, b',' | b'&')).count()
+        }
+    });
+    if fields <= FIELDS_MAX {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "a request of more than 16 MiB with a key can have at most {FIELDS_MAX} fields: send it in \
+         parts"
+    );
+    Err(Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason))
+}
+
+fn is_multipart(parts: &Parts) -> bool {
+    parts.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"))
 }
 
 fn spool_full(error: &io::Error) -> Rejection {

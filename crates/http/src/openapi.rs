@@ -141,7 +141,10 @@ fn batch_operation() -> Value {
 
     json!({
         "operationId": "Batch",
-        "description": "Makes several independent calls at once. Streams and calls that may wait \
+        "description": "Makes several independent calls at once, in at most 1 MiB. If the batch \
+            itself gets a 4xx, no call has run. Once the responses have 16 MiB, further large \
+            reads get RATE_LIMITED. A call that needs the record store delays its batch, so send \
+            renewals separately. Streams and calls that may wait \
             are refused.",
         "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
         "responses": {

@@ -22,11 +22,11 @@ macro_rules! files {
     ($($name:literal)*) => { [$(($name, include_str!(concat!("../../../web/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 25] = files! {
+const FILES: [(&str, &str); 27] = files! {
     "data.js" "diff.js" "dom.js" "events.js" "icon.svg" "lanes.js" "lists.js" "live.js"
     "locks.js" "login.js" "main.js" "members.js" "now.js" "dialog.js" "permissions.js" "search.js"
     "server.js" "services.js" "style.css" "users.js" "work.js" "jobs.js" "queues.js" "records.js"
-    "schedules.js"
+    "schedules.js" "crashes.js" "decisions.js"
 };
 
 /// The data derived from the embedded files, computed once.

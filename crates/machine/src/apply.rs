@@ -162,6 +162,9 @@ impl Machine {
 
         self.position = at;
         self.repay_work(batch.stamp.0 - self.stamp.0);
+        if self.cluster_version >= 2 && batch.leaderless_ms > self.leaderless_ms {
+            self.outages.record(self.stamp, batch.leaderless_ms - self.leaderless_ms);
+        }
         self.stamp = batch.stamp;
         self.wall = batch.wall;
         self.leaderless_ms = batch.leaderless_ms;

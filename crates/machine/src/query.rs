@@ -439,7 +439,7 @@ impl Machine {
             keys: keys.live,
             revisions_kept: keys.versions,
             sessions: self.sessions.table.len() as u64,
-            locks_held: self.locks.held.len() as u64 + recipe_locks,
+            locks_held: self.locks.count_with_holders() + recipe_locks,
             lock_waiters: self.waits.for_locks + recipe_waiters,
             waiters: self.waits.table.len() as u64,
             requests: self.requests.len(),

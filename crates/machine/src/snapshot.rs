@@ -166,8 +166,13 @@ impl Machine {
             b.varint(compacted.0);
         });
         Vec::from_iter(self.work_debts.clone()).write(&mut b);
-        if !self.backups.is_empty() {
+
+        // Empty lists at the end are left out.
+        if !self.backups.is_empty() || !self.outages.is_empty() {
             self.backups.write(&mut b);
+        }
+        if !self.outages.is_empty() {
+            self.outages.write(&mut b);
         }
         b
     }
@@ -418,7 +423,11 @@ impl SnapshotLoader {
         m.work_debts = Vec::<(Box<str>, u64)>::read(r, SUBJECT)?.into_iter().collect();
         if !r.is_empty() {
             m.backups = Coded::read(r, SUBJECT)?;
-            ensure_valid(!m.backups.is_empty(), SUBJECT)?;
+            ensure_valid(!m.backups.is_empty() || !r.is_empty(), SUBJECT)?;
+        }
+        if !r.is_empty() {
+            m.outages = Coded::read(r, SUBJECT)?;
+            ensure_valid(!m.outages.is_empty(), SUBJECT)?;
         }
 
         if self.compacted > m.revision || self.cuts.iter().any(|(_, to)| *to > m.revision) {

@@ -13,6 +13,7 @@ use crate::tables::locks::Locks;
 use crate::tables::members::Members;
 use crate::tables::memory::Tier;
 use crate::tables::objects::Objects;
+use crate::tables::outages::Outages;
 use crate::tables::requests::Requests;
 use crate::tables::schema::{ObjectKey, Recovery, Rollbacks, Stored, is_busy, kind_of};
 use crate::tables::sessions::{Session, Sessions};
@@ -126,6 +127,7 @@ pub struct Machine {
     pub(crate) stamp: LogTime,
     pub(crate) wall: WallTime,
     pub(crate) leaderless_ms: u64,
+    pub(crate) outages: Outages,
     pub(crate) cluster_version: u16,
     pub(crate) cluster: u64,
     pub(crate) issuer: [u8; 16],
@@ -190,6 +192,7 @@ impl Machine {
             stamp: LogTime(0),
             wall: WallTime(0),
             leaderless_ms: 0,
+            outages: Outages::default(),
             cluster_version: 0,
             cluster: 0,
             issuer: [0; 16],
@@ -253,6 +256,17 @@ impl Machine {
     /// Log time plus the time without a leader.
     pub fn age(&self) -> Age {
         Age(self.stamp.0.saturating_add(self.leaderless_ms))
+    }
+
+    /// How long before the newest entry something happened, including the time without a leader.
+    /// This is for display: the clock that measures that time can jump.
+    pub fn ms_ago(&self, event: LogTime) -> u64 {
+        self.stamp.0.saturating_sub(event.0).saturating_add(self.outages.ms_after(event))
+    }
+
+    /// Like [`Self::ms_ago`], for an event that was `log_ms` of log time ago.
+    pub(crate) fn with_outages(&self, log_ms: u64) -> u64 {
+        self.ms_ago(LogTime(self.stamp.0.saturating_sub(log_ms)))
     }
 
     /// The cluster version under which log entries are currently applied.

@@ -1,5 +1,5 @@
 //! What differs between Linux and macOS: clocks, socket options, and how processes are found.
-//! `docs/operating/platforms.md` describes the consequences for users.
+//! `docs/start/platforms.md` describes the consequences for users.
 //!
 //! The implementation for macOS uses only interfaces that Linux has too. A debug build on Linux
 //! selects it if the variable `PRETEND_MACOS` is set, so the tests run it without a Mac.
@@ -10,7 +10,7 @@
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!(
-    "Tenure runs on Linux and macOS. On Windows, use WSL 2: see docs/operating/platforms.md."
+    "Tenure runs on Linux and macOS. On Windows, use WSL 2: see docs/start/platforms.md."
 );
 
 #[cfg(target_os = "linux")]
@@ -97,6 +97,12 @@ pub trait Platform: Sync {
 
     /// Lists all processes. Zombies are included only on a system with subreapers.
     fn processes(&self) -> io::Result<Vec<Process>>;
+
+    /// The children of a process, or `None` if only [`Self::processes`] can find them. The list can
+    /// miss a child while another one exits.
+    fn children(&self, _pid: Pid) -> Option<Vec<Pid>> {
+        None
+    }
 
     /// Looks up one process.
     fn process(&self, pid: Pid) -> Option<Process>;

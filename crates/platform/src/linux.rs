@@ -108,6 +108,21 @@ impl Platform for Linux {
             .collect())
     }
 
+    fn children(&self, pid: Pid) -> Option<Vec<Pid>> {
+        // These files are an option of the kernel.
+        fs::metadata("/proc/thread-self/children").ok()?;
+
+        let threads =
+            fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).into_iter().flatten();
+        let mut children = Vec::new();
+        for thread in threads.flatten() {
+            let listed = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+            let ids = listed.split_whitespace().filter_map(|id| Pid::from_raw(id.parse().ok()?));
+            children.extend(ids);
+        }
+        Some(children)
+    }
+
     fn process(&self, pid: Pid) -> Option<Process> {
         // The format is `4711 (any name) S 4710 4711 4700 ...`: pid, name, state, parent, group,
         // session. The start time is field 22. rustix's `getpgid` and `getsid` would be simpler,

@@ -617,6 +617,11 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
     let help = "Idempotency records whose outcome is unknown, and that need a decision.";
     out.gauge("tenure_idempotency_undecided", help, &[], stats.unknown_outcomes as f64);
 
+    for (kind, count) in stats.crashes {
+        let help = "Services and elections whose last process has crashed, and has not returned.";
+        out.gauge("tenure_crashed", help, &[("kind", kind)], count as f64);
+    }
+
     for kind in FENCED_KINDS {
         let count = counters.fenced.get(kind).copied().unwrap_or(0);
         let help = "Requests refused because of a stale token, by the kind of object.";

@@ -137,7 +137,7 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
 
 Keys, locks, counters, jobs and the rest can be in one transaction: `then` and `otherwise` take \
 the body of each call under its name, and lists in lists as `txn`. \
-docs/guides/http/transactions.md has all conditions.
+docs/reference/api/txns.md has all conditions.
 
 `requires` refuses the whole unless it holds, such as the lock that a command runs under:
 

@@ -48,7 +48,7 @@ docs/guides/guards.md explains them.")]
 
 Readers find the old content or the new one, never a mix. The directory PATH.fence keeps the \
 highest token: do not delete it. The exit code is 12 if the token is stale. \
-See docs/guides/guards-objects.md for details.")]
+See docs/guides/guards.md for details.")]
     File(FileArgs),
 }
 

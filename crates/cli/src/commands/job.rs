@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum as _};
 use serde_json::Value;
-use tenure_client::{Client, JobHandle, JobResultError, SendOutcome};
+use tenure_client::{Client, Code, JobHandle, JobResultError, SendOutcome};
 use tenure_wire::tenure::v1;
 
 use crate::commands::find::RecordPages;
@@ -516,11 +516,6 @@ async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
 
 /// Lists the jobs of one queue, or of all queues with a column for the queue.
 pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
-    let queues = match &args.queue {
-        Some(name) => vec![name.clone()],
-        None => queue_names(client).await?,
-    };
-
     let is_all_queues = args.queue.is_none();
     let queue_heading = if is_all_queues { "QUEUE, " } else { "" };
     let headings = format!("JOB, {queue_heading}STATE, ATTEMPT, AGE, KEY, PAYLOAD, REASON");
@@ -534,43 +529,32 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
 
     let mut listing = Listing::new(&headings, "jobs", args.limit);
     let state = args.state.as_deref().unwrap_or("all");
-    for queue in queues {
-        let mut request = v1::JobListRequest {
-            queue,
-            state: state.to_owned(),
-            key_contains: args.key_contains.clone(),
-            ..Default::default()
-        };
-        loop {
-            // At the limit, ask for one more job, to learn whether the list is cut short.
-            request.limit = listing.page_size().or(Some(1));
-            let page = match client.read(request.clone()).await {
-                // An empty queue can be removed at any time.
-                Err(error) if is_all_queues && error.is_absent() => break,
-                page => page?,
-            };
-            let is_at_limit = listing.page_size().is_none();
-            if is_at_limit && !page.jobs.is_empty() {
-                return listing.finish_truncated();
-            }
+    let mut request = v1::JobListRequest {
+        queue: args.queue.unwrap_or_default(),
+        all_queues: is_all_queues,
+        state: state.to_owned(),
+        key_contains: args.key_contains,
+        ..Default::default()
+    };
+    loop {
+        // At the limit, ask for one more job, to learn whether the list is cut short.
+        request.limit = listing.page_size().or(Some(1));
+        let page = client.read(request.clone()).await.map_err(|error| {
+            let is_old_member = is_all_queues && error.code() == Some(Code::Invalid);
+            let hint = "name a queue: members before 0.2.0 cannot list the jobs of all queues";
+            Failure::from(error).hint_if(is_old_member.then(|| hint.to_owned()))
+        })?;
+        let is_at_limit = listing.page_size().is_none();
+        if is_at_limit && !page.jobs.is_empty() {
+            return listing.finish_truncated();
+        }
 
-            listing.print_response::<v1::JobListReply>(page.jobs.iter().map(row).collect())?;
-            request.after = page.next;
-            if request.after.is_empty() {
-                break;
-            }
+        listing.print_response::<v1::JobListReply>(page.jobs.iter().map(row).collect())?;
+        request.after = page.next;
+        if request.after.is_empty() {
+            return listing.finish();
         }
     }
-    listing.finish()
-}
-
-async fn queue_names(client: &Client) -> Result<Vec<String>, tenure_client::Error> {
-    let page =
-        |after, limit| v1::QueueListRequest { after, limit: Some(limit), ..Default::default() };
-    let names = |reply: v1::QueueListReply| {
-        (reply.queues.into_iter().map(|queue| queue.name).collect(), reply.next)
-    };
-    client.list(usize::MAX, page, names).await
 }
 
 fn job_row(job: &v1::Job) -> Vec<String> {

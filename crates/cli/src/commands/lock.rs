@@ -263,6 +263,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResul
         wait: Some(args.wait).filter(|wait| *wait != Duration::MAX),
         leftovers: if args.close { Leftovers::Leave } else { Leftovers::Await },
         yields: false,
+        is_election: false,
         command: &args.command,
     };
     locked.run(common, |session| args.acquire(session)).await
@@ -350,6 +351,7 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
         wait: args.wait,
         leftovers: Leftovers::End,
         yields: args.yields,
+        is_election: true,
         command: &args.command,
     };
     locked
@@ -425,6 +427,7 @@ struct LockedCommand<'a> {
     leftovers: Leftovers,
     /// Ask the command to stop when a waiter has a higher priority.
     yields: bool,
+    is_election: bool,
     command: &'a [OsString],
 }
 
@@ -609,7 +612,21 @@ impl LockedCommand<'_> {
 
         let guard =
             Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
-        release_after_command(common, guard, self.hold.lost_code, ended).await
+        let client = guard.session().client().clone();
+        let crash_reason = ended.crash_reason().filter(|_| self.is_election);
+        let result = release_after_command(common, guard, self.hold.lost_code, ended).await;
+
+        if let Some(reason) = crash_reason {
+            let crash = v1::CrashReportRequest {
+                kind: "election".to_owned(),
+                name: self.name.to_owned(),
+                process: program_name(self.command),
+                reason,
+                ..Default::default()
+            };
+            supervise::crash::report(common, &client, crash).await;
+        }
+        result
     }
 }
 
@@ -796,8 +813,18 @@ fn protocol(info: &v1::Lock) -> String {
 }
 
 fn row(info: &v1::Lock) -> Vec<String> {
-    match holder(info).or_else(|| info.holders.first()) {
-        None => row![info.name, "-", "-", info.waiter_count, protocol(info), "-"],
+    match holder(info) {
+        None => {
+            let delay = info.holders.first().map(|former| {
+                format!(
+                    "no one: in its delay for {}",
+                    format_duration_ms(former.delay_remaining_ms)
+                )
+            });
+            let token = info.holders.first().map(|former| former.token.to_string());
+            let [token, delay] = [token, delay].map(|text| text.unwrap_or_else(|| "-".to_owned()));
+            row![info.name, token, "-", info.waiter_count, protocol(info), delay]
+        }
         Some(first) => {
             let owner_text = describe_owner(&first.metadata, &first.session_name, first.session)
                 + &and_others(info);

@@ -317,7 +317,8 @@ pub(crate) struct ResultArgs {
         add = ZeroIsAValue
     )]
     status: u32,
-    /// The output that later runs get; for the step of a job, its value as JSON or text
+    /// The output that later runs get. A JSON object or array reaches them as a value, and so does
+    /// any JSON for the step of a job
     #[arg(
         long,
         default_value = "",
@@ -541,13 +542,19 @@ async fn scope_of_failed_step(client: &Client, key: &str) -> Option<String> {
         .then_some(step.scope)
 }
 
-/// A handler branches on the value of its step, so `false` must not reach it as text.
+/// Marks a result as JSON, so that later callers get an object, and not its text. A handler
+/// branches on the value of its step, so there this includes `false`. Elsewhere, `42` may be an id
+/// as text.
 pub(crate) fn for_scope(scope: &str, mut decision: Decision) -> Decision {
-    if let Decision::Complete(result) = &mut decision
-        && scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX)
-        && result.headers.is_empty()
-        && serde_json::from_slice::<Value>(&result.body).is_ok()
-    {
+    let Decision::Complete(result) = &mut decision else { return decision };
+
+    let has_type = result.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+    let is_value = serde_json::from_slice::<Value>(&result.body).is_ok_and(|value| {
+        value.is_object()
+            || value.is_array()
+            || scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX)
+    });
+    if is_value && !has_type {
         result.headers.push(("Content-Type".to_owned(), "application/json".to_owned()));
     }
     decision
@@ -578,22 +585,7 @@ async fn reconcile_all(
         records.retain(|record| filter.select(record) == Selection::All);
 
         if yes {
-            for record in &records {
-                let decision = for_scope(&record.scope, decision.clone());
-                // With the token, a newer attempt is left alone.
-                let scope = client.idempotent(&record.scope);
-                match scope.reconcile(&record.key, record.attempt, decision).await {
-                    Ok(()) => decided += 1,
-                    Err(error @ Error::Refused(_)) => {
-                        err!("warning: {}: {error}", quoted(&record.key))
-                    }
-                    Err(error) => {
-                        return Err(Failure::from(error).hint(format!(
-                            "{decided} were decided; repeat the command for the rest"
-                        )));
-                    }
-                }
-            }
+            decide_together(client, &records, &decision, &mut decided).await?;
         }
 
         count += records.len();
@@ -626,6 +618,40 @@ async fn reconcile_all(
          shows the effect keys"
     );
     Err(Failure::usage("nothing was decided").hint(hint))
+}
+
+/// Sends the decisions of many records at once, so that they share their round trips and syncs.
+async fn decide_together(
+    client: &Client,
+    records: &[v1::IdempotencyRecord],
+    decision: &Decision,
+    decided: &mut usize,
+) -> Result<(), Failure> {
+    const IN_FLIGHT_MAX: usize = 100;
+
+    // With the token, a newer attempt is left alone.
+    let decide = async |record: &v1::IdempotencyRecord| {
+        let decision = for_scope(&record.scope, decision.clone());
+        client.idempotent(&record.scope).reconcile(&record.key, record.attempt, decision).await
+    };
+
+    for part in records.chunks(IN_FLIGHT_MAX) {
+        let results = futures_util::future::join_all(part.iter().map(decide)).await;
+
+        let mut outage = None;
+        for (record, result) in part.iter().zip(results) {
+            match result {
+                Ok(()) => *decided += 1,
+                Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
+                Err(error) => outage = Some(error),
+            }
+        }
+        if let Some(error) = outage {
+            let hint = format!("{decided} were decided; repeat the command for the rest");
+            return Err(Failure::from(error).hint(hint));
+        }
+    }
+    Ok(())
 }
 
 fn warn_of_skipped(record: &v1::IdempotencyRecord) {
@@ -773,8 +799,13 @@ fn display_note(record: &v1::IdempotencyRecord) -> String {
     }
 }
 
+/// How long ago the newest attempt began or ended.
+pub(crate) fn age_ms(record: &v1::IdempotencyRecord) -> u64 {
+    record.since_ms + record.downtime_ms()
+}
+
 fn row(record: &v1::IdempotencyRecord) -> Vec<String> {
-    let since = format_duration_ms(record.since_ms);
+    let since = format_duration_ms(age_ms(record));
     let remaining = if record.remaining_ms == 0 {
         "-".to_owned()
     } else {
@@ -869,7 +900,7 @@ async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutc
         let holder = format!("attempt {} is running", record.attempt_no);
         Some(WaitStatus {
             holder,
-            since: Some(Duration::from_millis(record.since_ms)),
+            since: Some(Duration::from_millis(age_ms(&record))),
             detail: String::new(),
         })
     };

@@ -46,6 +46,7 @@ const FOREVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure queue put mails '{\"to\": 42}'
+  tenure queue put mails --lines --key newsletter-12 < addresses.txt
   tenure queue work mails --concurrency 4 ./send-mail.sh
   tenure queue list
   tenure queue jobs mails --state dead   what failed for good, and why
@@ -54,7 +55,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QueueCommand {
-    /// Add a job
+    /// Add a job, or one for each line of standard input
     #[command(aliases = ["add", "enqueue"])]
     Put(Box<EnqueueArgs>),
     /// Run a command for each job, with its payload on standard input
@@ -148,8 +149,13 @@ pub(crate) enum QueueCommand {
 pub(crate) struct EnqueueArgs {
     queue: String,
     /// The payload; `-` reads standard input
-    payload: OsString,
-    /// Idempotency key: a repeat gets the first job, even after that is done
+    #[arg(required_unless_present = "lines")]
+    payload: Option<OsString>,
+    /// Add a job for each line of standard input that is not blank, and print a line for each
+    #[arg(long, conflicts_with_all = ["payload", "merge_key"])]
+    lines: bool,
+    /// Idempotency key: a repeat gets the first job, even after that is done. With --lines, the
+    /// jobs get the keys KEY/1, KEY/2 and so on
     #[arg(long, value_name = "KEY", group = "keys")]
     key: Option<String>,
     /// How long the key stays used after the job has ended [default: 7d]
@@ -229,7 +235,7 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "`tenure call queues:configure` sets the others; docs/guides/http/queues.md lists \
+    after_help = "`tenure call queues:configure` sets the others; docs/reference/api/queues.md lists \
         them."
 )]
 pub(crate) struct ConfigureArgs {
@@ -630,8 +636,11 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         on_duplicate: on_duplicate.into(),
         // A job that a traced command enqueues belongs to the same trace.
         traceparent: std::env::var("TRACEPARENT").unwrap_or_default(),
-        ..args.job.job(args.payload)?
+        ..args.job.job(args.payload.unwrap_or_default())?
     };
+    if args.lines {
+        return super::queue_lines::put(client, &args.queue, job).await;
+    }
 
     let has_chosen_payload = args.replace || args.keep_first || args.unique;
     if !job.merge_key.is_empty() && !job.payload_bytes.is_empty() && !has_chosen_payload {

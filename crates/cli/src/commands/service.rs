@@ -29,7 +29,7 @@ use crate::output::{
     LimitArg, OutputFormat, list_names, output_format, print_table, show, show_change,
     take_response,
 };
-use crate::supervise::{self, Signals};
+use crate::supervise::{self, CommandExit, Signals};
 
 /// The pause between attempts to register an instance whose command is already running.
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ pub(crate) enum ServiceCommand {
         #[arg(value_parser = clap::value_parser!(u32).range(0..=100), add = ZeroIsAValue)]
         percent: u32,
     },
-    /// Remove an instance, or a service with all its instances
+    /// Remove an instance, or a service with all its instances and the report of its crash
     ///
     /// A client that is still running registers its instance again. Use `drain` for that one.
     #[command(visible_alias = "deregister")]
@@ -340,7 +340,20 @@ async fn register_and_run(
         // token of an outer `service run`.
         None => command.env(token, "").env(issuer, ""),
     };
-    run_registered(common, client, registration, register, command, &mut signals).await
+    let ended =
+        run_registered(common, client, registration, register, command, &mut signals).await?;
+
+    if let Some(reason) = ended.crash_reason() {
+        let crash = v1::CrashReportRequest {
+            kind: "service".to_owned(),
+            name: service.to_owned(),
+            process: instance.to_owned(),
+            reason,
+            ..Default::default()
+        };
+        supervise::crash::report(common, client, crash).await;
+    }
+    ended.exit_result()
 }
 
 async fn delete(client: &Client, service: &str, instance: Option<String>) -> CommandResult {
@@ -365,6 +378,7 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
                     .await?;
                 existed = true;
             }
+            existed |= dismiss_crash(client, service).await?;
             found.instances.into_iter().map(|entry| entry.instance).collect()
         }
     };
@@ -378,6 +392,19 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
         existed |= client.change(request).await?.deregistered;
     }
     show::<v1::ServiceDeregisterReply>(service, || print_deleted(existed))
+}
+
+/// Returns whether the service had crashed. Cluster version 1 knows no crashes, and refuses.
+async fn dismiss_crash(client: &Client, service: &str) -> Result<bool, Error> {
+    let request = v1::CrashDismissRequest {
+        kind: "service".to_owned(),
+        name: service.to_owned(),
+        ..Default::default()
+    };
+    match client.change(request).await {
+        Err(error @ Error::Refused(_)) if error.code() == Some(Code::Denied) => Err(error),
+        reply => Ok(reply.is_ok_and(|reply| reply.dismissed)),
+    }
 }
 
 /// Converts a client error, with a hint if the instance is registered by another owner.
@@ -470,7 +497,7 @@ async fn run_registered(
     register: impl AsyncFn() -> Result<Registration, Error>,
     command: supervise::Command,
     signals: &mut Signals,
-) -> CommandResult {
+) -> Result<CommandExit, Failure> {
     let mut running = std::pin::pin!(command.run());
     let is_in_flight = Cell::new(false);
     let mut register = std::pin::pin!(register_later(client, register, &is_in_flight));
@@ -537,7 +564,7 @@ async fn run_registered(
              fails or its TTL expires"
         );
     }
-    ended?.exit_result()
+    ended
 }
 
 /// Registers as soon as a server responds. `is_in_flight` is true while a request is outstanding.
@@ -592,6 +619,7 @@ fn print_instances(found: &ServiceInstances) {
     let rows = found.instances.iter().map(|entry| {
         let health = entry.health.as_str_name().trim_start_matches("HEALTH_").to_lowercase();
         let health = health + if entry.kept_by_guard { ", kept" } else { "" };
+        let health = health + if entry.drained { ", drained" } else { "" };
         row![
             entry.instance,
             entry.authority(),

@@ -33,6 +33,7 @@
 //! Because of these limits, writes should carry the fencing token.
 
 pub(crate) mod client_log;
+pub(crate) mod crash;
 mod keeper;
 pub(crate) mod protection;
 pub(crate) mod signals;

@@ -11,6 +11,27 @@ use tenure_platform::{PLATFORM, Process};
 
 /// All descendants of `root`, excluding the processes in `except` and their descendants.
 pub(super) fn descendants(root: Pid, except: &[Pid]) -> Vec<Process> {
+    // A walk can miss the orphans of a process that exits meanwhile, so two must agree.
+    let first = walk_children(root, except);
+    first
+        .filter(|first| walk_children(root, except).as_ref() == Some(first))
+        .unwrap_or_else(|| search_all_processes(root, except))
+}
+
+/// Finds the descendants at a cost that does not depend on the machine's other processes.
+fn walk_children(root: Pid, except: &[Pid]) -> Option<Vec<Process>> {
+    let mut found = Vec::new();
+    let mut parents = vec![root];
+    while let Some(parent) = parents.pop() {
+        for child in PLATFORM.children(parent)?.into_iter().filter(|it| !except.contains(it)) {
+            found.push(PLATFORM.process(child)?);
+            parents.push(child);
+        }
+    }
+    Some(found)
+}
+
+fn search_all_processes(root: Pid, except: &[Pid]) -> Vec<Process> {
     let mut children: HashMap<i32, Vec<Process>> = HashMap::new();
     for process in PLATFORM.processes().unwrap_or_default() {
         children.entry(process.parent).or_default().push(process);

@@ -41,6 +41,7 @@ mod nesting;
 mod once;
 mod peer_port;
 mod queue;
+mod queue_lines;
 mod recipes;
 mod records;
 mod refusals;

@@ -58,6 +58,26 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
 }
 
 #[test]
+fn a_crash_is_listed_until_it_is_deleted() {
+    let server = Server::start(&[]);
+    for name in ["api", "web"] {
+        post(
+            &server,
+            "crashes:report",
+            &json!({ "kind": "service", "name": name, "reason": "oom" }),
+        );
+    }
+
+    assert_eq!(out(&server, "crash list -o name"), "api\nweb\n");
+    assert_eq!(out(&server, "crash get web -o name"), "web\n");
+    assert!(out(&server, "crash get web -o json").contains("oom"));
+    assert_eq!(out(&server, "crash delete web"), "deleted\n");
+    assert!(out(&server, "crash delete web -o json").contains("false"));
+    assert_eq!(run(&server, "crash get web").code, 19);
+    assert_eq!(out(&server, "crash list -o name"), "api\n");
+}
+
+#[test]
 fn delete_removes_the_object_and_nothing_else() {
     let server = Server::start(&[]);
     out(&server, "put it value");

@@ -6,6 +6,7 @@
 pub(crate) mod attempt;
 pub(crate) mod cleanup;
 pub(crate) mod delivery;
+pub(crate) mod enqueue_many;
 pub(crate) mod handle;
 pub(crate) mod job_failure;
 #[cfg(feature = "json")]

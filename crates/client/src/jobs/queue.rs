@@ -75,7 +75,7 @@ impl Queue {
         self.enqueue_all([job.into()]).await?.pop().ok_or_else(|| wrong_response_type("enqueue"))
     }
 
-    /// Adds up to 100 jobs in one commit, or none of them.
+    /// Adds up to 100 jobs in one commit, or none of them. [`Queue::enqueue_many`] adds more.
     ///
     /// # Errors
     /// The errors of [`Queue::enqueue`].
@@ -83,13 +83,8 @@ impl Queue {
         &self,
         jobs: impl IntoIterator<Item = NewJob>,
     ) -> Result<Vec<v1::EnqueuedJob>, Error> {
-        let jobs = jobs.into_iter().map(|job| job.check_merge().map(|()| job.into_wire()));
+        let jobs = jobs.into_iter().map(|job| job.check().map(|()| job.into_wire()));
         let mut jobs = jobs.collect::<Result<Vec<_>, _>>()?;
-        for job in &jobs {
-            if !job.key.is_empty() || job.key_retention_ms.is_some() {
-                check_once_key(&job.key)?;
-            }
-        }
 
         let span = Span::send(&self.name);
         let sending = span.around(async {
@@ -225,6 +220,12 @@ impl NewJob {
     pub fn new(payload: impl Into<Vec<u8>>) -> Self {
         Self(v1::NewJob { payload_bytes: payload.into().into(), ..Default::default() }, None)
             .merge_until(v1::MergeScope::UntilStarted)
+    }
+
+    pub(super) fn check(&self) -> Result<(), Error> {
+        self.check_merge()?;
+        let has_key = !self.0.key.is_empty() || self.0.key_retention_ms.is_some();
+        if has_key { check_once_key(&self.0.key) } else { Ok(()) }
     }
 
     /// Refuses a merge that would drop a payload without the caller's knowledge.

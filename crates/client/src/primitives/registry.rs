@@ -148,6 +148,8 @@ mirror! {
         /// Whether the instance is returned despite being critical, because too many instances
         /// became critical at the same time.
         pub kept_by_guard: bool,
+        /// Whether the instance is critical, and has also been drained.
+        pub drained: bool = wire.drained.unwrap_or_default(),
         /// The session whose end removes the registration, or zero.
         pub session: u64,
         /// The revision of the instance's last change.

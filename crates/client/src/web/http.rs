@@ -35,13 +35,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{AGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use http::{Response, StatusCode, request::Parts};
-use memchr::memmem::find;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use sha2::{Digest, Sha256};
 
 use crate::once::idempotent::{Fingerprint, InFlight, Replay};
 use crate::transport::error::{Code, Error};
 use crate::transport::pipeline::SPLIT_BRAIN;
+use crate::web::content::{FORGERY_TOKENS, add, add_content, form_decoded, parameter, parts_of};
 pub use crate::web::owner::{Claim, OWNER, event_address, host_name, host_owner, is_random};
 pub use crate::web::verdict::RequestFacts;
 
@@ -89,6 +89,9 @@ pub const TRAILER: &str = "trailer:";
 
 /// The default size limit of a request with a key, in bytes.
 pub const MAX_BODY: usize = 16 << 20;
+/// An upper bound of the memory that a request needs while it is compared, for each byte of its
+/// body. Only bodies that consist of tiny fields come near it.
+pub const MEMORY_PER_BODY_BYTE: usize = 32;
 /// How long a retry waits for the response to the first request by default.
 pub const WAIT: Duration = Duration::from_secs(10);
 /// How long a response is stored by default.
@@ -123,18 +126,6 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 /// The name of the fingerprint algorithm, which is the same in all client languages. Fingerprints
 /// from different algorithms cannot be compared, so any change to it needs a new name.
 pub const ALGORITHM: &str = "sha256-http-1";
-/// Form fields with CSRF tokens in Django, Rails, Laravel, ASP.NET, Express and Flask. They change
-/// each time a page is loaded.
-const FORGERY_TOKENS: [&str; 6] = [
-    "csrfmiddlewaretoken",
-    "authenticity_token",
-    "_token",
-    "__RequestVerificationToken",
-    "_csrf",
-    "csrf_token",
-];
-/// 2^53: above this value, a 64-bit float cannot represent every integer.
-const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 /// The maximum length of an idempotency record's scope, in bytes.
 const SCOPE_BYTES_MAX: usize = 1_024;
 /// The minimum length of an anonymous caller's idempotency key.
@@ -146,8 +137,6 @@ const EMPTY_WORDS: [&str; 9] =
     ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
 /// Names that services commonly give to unauthenticated callers.
 const GUESTS: [&str; 5] = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
-/// How deep arrays and objects may be nested. Deeper documents are compared byte by byte.
-const DEPTH_MAX: usize = 100;
 
 /// What a response means for its idempotency key: store the response, free the key, or record an
 /// unknown outcome.
@@ -683,7 +672,7 @@ impl Rejection {
 /// pointers (RFC 6901) such as `/sent_at`.
 ///
 /// It is the SHA-256 of these parts in this order, each after its length in bytes (8 bytes, big
-/// endian).
+/// endian). Computing it takes at most [`MEMORY_PER_BODY_BYTE`] times the size of the body.
 #[must_use]
 pub fn fingerprint(
     parts: &Parts,
@@ -691,7 +680,7 @@ pub fn fingerprint(
     body: &Bytes,
     without: &[String],
 ) -> Fingerprint {
-    let mut all = Vec::new();
+    let mut all = Sha256::new();
     add(&mut all, parts.method.as_str());
     add(&mut all, escape(&Vec::from_iter(percent_decode(parts.uri.path().as_bytes()))));
     add(&mut all, parts.uri.query().unwrap_or_default());
@@ -705,91 +694,9 @@ pub fn fingerprint(
         parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let kind = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     add(&mut all, &kind);
-    let content = canonical_body(media, &kind, body, without).or_else(|| without_gzip_time(body));
-    add(&mut all, content.as_deref().unwrap_or(body));
+    add_content(&mut all, media, &kind, body, without);
 
-    Fingerprint { algorithm: ALGORITHM.to_owned(), digest: Sha256::digest(all).to_vec() }
-}
-
-/// The canonical form of a JSON document or a form, or `None` for any other body. `media` is the
-/// whole content type, and `kind` is the part before its parameters.
-fn canonical_body(media: &str, kind: &str, body: &Bytes, without: &[String]) -> Option<Vec<u8>> {
-    // Compare multipart forms by their fields, because each retry has a different boundary.
-    if kind.starts_with("multipart/") {
-        let fields = parts_of(media, body)?.into_iter().map(|(head, value)| FormField {
-            name: parameter(head, "name").unwrap_or_else(|| head.to_vec()),
-            file: parameter(head, "filename").unwrap_or_default(),
-            digest: Sha256::digest(value).to_vec(),
-        });
-        return Some(form(fields, without));
-    }
-
-    // Many clients send JSON with the wrong content type: `curl -d` always declares a form.
-    let is_json =
-        kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
-    if is_json && let Some(canonical) = json(body, without) {
-        return Some(canonical.into_bytes());
-    }
-
-    if kind == "application/x-www-form-urlencoded" {
-        let fields = body.split(|byte| *byte == b'&').filter(|field| !field.is_empty());
-        return Some(form(fields.map(FormField::read), without));
-    }
-    None
-}
-
-/// Clears the time that some compressors write into the header of a gzip body.
-fn without_gzip_time(body: &[u8]) -> Option<Vec<u8>> {
-    let [0x1f, 0x8b, 8, flags, _, _, _, _, rest @ ..] = body else { return None };
-    Some([&[0x1f, 0x8b, 8, *flags, 0, 0, 0, 0][..], rest].concat())
-}
-
-/// Appends one fingerprint input, prefixed with its length.
-fn add(all: &mut Vec<u8>, part: impl AsRef<[u8]>) {
-    all.extend_from_slice(&(part.as_ref().len() as u64).to_be_bytes());
-    all.extend_from_slice(part.as_ref());
-}
-
-/// A field of a form.
-struct FormField {
-    name: Vec<u8>,
-    /// The name of the file. Empty for other fields.
-    file: Vec<u8>,
-    /// The SHA-256 of the field's value.
-    digest: Vec<u8>,
-}
-
-impl FormField {
-    /// Parses a field of a URL-encoded form.
-    fn read(text: &[u8]) -> Self {
-        let end = text.iter().position(|byte| *byte == b'=').unwrap_or(text.len());
-        let value = form_decoded(text.get(end + 1..).unwrap_or_default());
-        Self {
-            name: form_decoded(&text[..end]),
-            file: Vec::new(),
-            digest: Sha256::digest(value).to_vec(),
-        }
-    }
-}
-
-/// The fields of a form, sorted by name. Fields with the same name keep their order.
-fn form(fields: impl Iterator<Item = FormField>, without: &[String]) -> Vec<u8> {
-    let counts = |field: &FormField| {
-        std::str::from_utf8(&field.name).map_or(true, |name| !is_ignored(name, without))
-    };
-    let mut fields: Vec<FormField> = fields.filter(counts).collect();
-    fields.sort_by(|a, b| a.name.cmp(&b.name));
-    let mut content = Vec::new();
-    for FormField { name, file, digest } in fields {
-        [name, file, digest].iter().for_each(|part| add(&mut content, part));
-    }
-    content
-}
-
-/// Whether to ignore a field of a form.
-fn is_ignored(name: &str, without: &[String]) -> bool {
-    FORGERY_TOKENS.contains(&name)
-        || without.iter().any(|pointer| pointer.strip_prefix('/') == Some(name))
+    Fingerprint { algorithm: ALGORITHM.to_owned(), digest: all.finalize().to_vec() }
 }
 
 /// Whether a request has a CSRF token, in its form or in a header.
@@ -801,12 +708,6 @@ pub fn has_forgery_token(headers: &HeaderMap, body: &[u8]) -> bool {
     headers.keys().any(|name| words.iter().any(|word| name.as_str().contains(word)))
         || (may_be_form
             && FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some()))
-}
-
-/// Decodes a name or a value of a URL-encoded form.
-fn form_decoded(text: &[u8]) -> Vec<u8> {
-    let text: Vec<u8> = text.iter().map(|byte| if *byte == b'+' { b' ' } else { *byte }).collect();
-    percent_decode(&text).collect()
 }
 
 /// Decodes `%XX`. If the result is not UTF-8, returns the text unchanged.
@@ -821,198 +722,16 @@ pub fn form_field(media: &str, body: &[u8], name: &str) -> Option<String> {
     let value = match parts_of(media, body) {
         Some(parts) => parts
             .into_iter()
-            .find(|(head, _)| parameter(head, "name").as_deref() == Some(name.as_bytes()))?
+            .find(|(head, _)| parameter(head, "name") == Some(name.as_bytes()))?
             .1
             .to_vec(),
         None => body.split(|byte| *byte == b'&').find_map(|field| {
             let end = field.iter().position(|byte| *byte == b'=')?;
             let is_meant = percent_decoded(std::str::from_utf8(&field[..end]).ok()?) == name;
-            is_meant.then(|| form_decoded(&field[end + 1..]))
+            is_meant.then(|| form_decoded(&field[end + 1..]).into_owned())
         })?,
     };
     String::from_utf8(value).ok()
-}
-
-/// Returns a parameter, such as `name`, from the headers of one part of a multipart form.
-fn parameter(head: &[u8], name: &str) -> Option<Vec<u8>> {
-    let start = format!("; {name}=\"");
-    let value = &head[find(head, start.as_bytes())? + start.len()..];
-    Some(value[..find(value, b"\"")?].to_vec())
-}
-
-/// Returns the headers and the content of each part of a form, or `None` if the body is not a valid
-/// multipart form.
-fn parts_of<'a>(media: &str, body: &'a [u8]) -> Option<Vec<(&'a [u8], &'a [u8])>> {
-    let boundary = media.split(';').skip(1).find_map(|parameter| {
-        let (name, value) = parameter.split_once('=')?;
-        name.trim().eq_ignore_ascii_case("boundary").then(|| value.trim().trim_matches('"'))
-    })?;
-    let boundary = format!("--{boundary}");
-
-    // A boundary is followed by a line break and a part, or by `--` at the end of the form.
-    let mut rest = body.strip_prefix(boundary.as_bytes())?;
-    let delimiter = format!("\r\n{boundary}");
-    let mut parts = Vec::new();
-    while let Some(part) = rest.strip_prefix(b"\r\n") {
-        let end = find(part, delimiter.as_bytes())?;
-        let head_end = find(&part[..end], b"\r\n\r\n")?;
-        rest = &part[end + delimiter.len()..];
-        parts.push((&part[..head_end], &part[head_end + 4..end]));
-    }
-    rest.starts_with(b"--").then_some(parts)
-}
-
-/// The canonical form of a JSON document (RFC 8785, with the exception in the module header), if it
-/// has one.
-fn json(body: &[u8], without: &[String]) -> Option<String> {
-    let text = std::str::from_utf8(body).ok()?;
-    serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
-    let mut reader = JsonCanonicalizer { text, at: 0, without };
-    reader.value(&mut String::new(), 0)
-}
-
-/// Converts an already validated JSON document to its canonical form.
-struct JsonCanonicalizer<'a> {
-    text: &'a str,
-    at: usize,
-    without: &'a [String],
-}
-
-impl JsonCanonicalizer<'_> {
-    /// The next byte that is not white space.
-    fn peek(&mut self) -> Option<u8> {
-        let rest = &self.text.as_bytes()[self.at..];
-        self.at += rest.iter().position(|b| !b.is_ascii_whitespace())?;
-        self.text.as_bytes().get(self.at).copied()
-    }
-
-    fn take(&mut self, wanted: u8) -> bool {
-        let is_next = self.peek() == Some(wanted);
-        self.at += usize::from(is_next);
-        is_next
-    }
-
-    /// The next JSON string, number or literal, without decoding it.
-    fn plain(&mut self) -> &str {
-        let rest = &self.text[self.at..];
-        let len = match rest.strip_prefix('"') {
-            Some(inside) => {
-                let mut escaped = false;
-                let end = inside.bytes().position(|b| {
-                    let is_end = b == b'"' && !escaped;
-                    escaped = b == b'\\' && !escaped;
-                    is_end
-                });
-                end.map_or(rest.len(), |end| end + 2)
-            }
-            None => rest
-                .find(|c: char| ",]}".contains(c) || c.is_ascii_whitespace())
-                .unwrap_or(rest.len()),
-        };
-        self.at += len;
-        &rest[..len]
-    }
-
-    /// Decodes the next string.
-    fn string(&mut self) -> Option<String> {
-        serde_json::from_str(self.plain()).ok()
-    }
-
-    fn value(&mut self, pointer: &mut String, depth: usize) -> Option<String> {
-        if depth > DEPTH_MAX {
-            return None;
-        }
-        match self.peek()? {
-            b'{' => self.object(pointer, depth),
-            b'[' => {
-                self.at += 1;
-                let mut items = Vec::new();
-                while !self.take(b']') {
-                    let len = pointer.len();
-                    pointer.push_str(&format!("/{}", items.len()));
-                    items.push(self.value(pointer, depth + 1)?);
-                    pointer.truncate(len);
-                    self.take(b',');
-                }
-                Some(format!("[{}]", items.join(",")))
-            }
-            b'"' => self.string().map(|text| serde_json::Value::String(text).to_string()),
-            b'-' | b'0'..=b'9' => number(self.plain()),
-            _ => Some(self.plain().to_owned()),
-        }
-    }
-
-    /// Reads an object, and returns it with its fields sorted and the ignored ones left out.
-    /// `pointer` is the object's position in the document.
-    fn object(&mut self, pointer: &mut String, depth: usize) -> Option<String> {
-        self.at += 1;
-        let mut fields = Vec::new();
-        while !self.take(b'}') {
-            self.peek()?;
-            let name = self.string()?;
-            self.take(b':');
-
-            let parent_len = pointer.len();
-            pointer.push('/');
-            pointer.push_str(&name.replace('~', "~0").replace('/', "~1"));
-            let value = self.value(pointer, depth + 1)?;
-            if !self.without.contains(pointer) {
-                fields.push((name, value));
-            }
-            pointer.truncate(parent_len);
-            self.take(b',');
-        }
-
-        // RFC 8785 sorts names by their UTF-16 code units.
-        fields.sort_by(|(a, _), (b, _)| a.encode_utf16().cmp(b.encode_utf16()));
-        // Services disagree on which value of a duplicate name to use, so there is no canonical
-        // form.
-        if fields.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return None;
-        }
-
-        let fields: Vec<String> = fields
-            .into_iter()
-            .map(|(name, value)| format!("{}:{value}", serde_json::Value::String(name)))
-            .collect();
-        Some(format!("{{{}}}", fields.join(",")))
-    }
-}
-
-/// Formats a number as JavaScript does, except that a number of 2^53 or more keeps all of its
-/// digits.
-fn number(text: &str) -> Option<String> {
-    let value: f64 = text.parse().ok().filter(|value: &f64| value.is_finite())?;
-    let decimal =
-        if value.abs() < EXACT_MAX { format!("{value:e}") } else { text.to_ascii_lowercase() };
-
-    // Reduce the number to its sign, its significant digits and its exponent.
-    let (sign, magnitude) = decimal.strip_prefix('-').map_or(("", &*decimal), |rest| ("-", rest));
-    let (mantissa, exponent) = magnitude.split_once('e').unwrap_or((magnitude, "0"));
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let all = format!("{whole}{fraction}");
-    let significant = all.trim_start_matches('0');
-    let digits = significant.trim_end_matches('0');
-    if digits.is_empty() {
-        return Some("0".to_owned());
-    }
-
-    // The position of the decimal point, counted from the first digit.
-    let point =
-        exponent.parse::<i64>().ok()? + (whole.len() + significant.len()) as i64 - all.len() as i64;
-
-    // JavaScript writes an exponent only below 1e-6, and from 1e21 on.
-    let count = digits.len() as i64;
-    let zeros = |count: i64| "0".repeat(usize::try_from(count).unwrap_or(0));
-    Some(match point {
-        1..=21 if count <= point => format!("{sign}{digits}{}", zeros(point - count)),
-        1..=21 => format!("{sign}{}.{}", &digits[..point as usize], &digits[point as usize..]),
-        -5..=0 => format!("{sign}0.{}{digits}", zeros(-point)),
-        _ => {
-            let dot = if count > 1 { "." } else { "" };
-            format!("{sign}{}{dot}{}e{:+}", &digits[..1], &digits[1..], point - 1)
-        }
-    })
 }
 
 /// Whether a server has refused a field of this client. A new key would not help.
@@ -1026,6 +745,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::transport::error::Problem;
+    use crate::web::canonical_json::canonical_json as json;
 
     #[test]
     fn keys_are_quoted_or_bare() {

@@ -1,6 +1,12 @@
 //! Idempotency keys for web services. The gate shares the rules of `http.rs`.
 
 #[cfg(feature = "http")]
+mod canonical_json;
+#[cfg(feature = "http")]
+mod content;
+#[cfg(all(test, feature = "http"))]
+mod content_tests;
+#[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "http")]
 mod owner;

@@ -77,6 +77,8 @@ macro_rules! list_of_changes {
                 ReservationCancelWait(ReservationCancelWaitRequest) = 19: write Pools pool;
                 PoolConfigure(PoolConfigureRequest) = 20: write Pools name;
                 ScheduleDismiss(ScheduleDismissRequest) = 95: write Schedules name;
+                CrashReport(CrashReportRequest) = 85: itself;
+                CrashDismiss(CrashDismissRequest) = 86: itself;
                 // A transaction's `once` (operations that run once per idempotency key) is decoded
                 // into this call, followed by those operations.
                 IdempotencyOnce(IdempotencyOnceRequest) = 58: write Idempotency scope;
@@ -133,6 +135,7 @@ macro_rules! list_of_reads {
             ReservationGet(ReservationGetRequest): read Pools pool;
             ServiceGet(ServiceGetRequest): read Services service;
             ServiceList(ServiceListRequest): list;
+            CrashList(CrashListRequest): list;
             IdempotencyGet(IdempotencyGetRequest): read Idempotency scope;
             IdempotencyList(IdempotencyListRequest): list;
             Search(SearchRequest): list;
@@ -141,7 +144,7 @@ macro_rules! list_of_reads {
             QueueGet(QueueGetRequest): read Queues name;
             QueueList(QueueListRequest): list;
             JobGet(JobGetRequest): itself;
-            JobList(JobListRequest): read Queues queue;
+            JobList(JobListRequest): itself;
             ConfigGet(ConfigGetRequest): read Configs key;
             ConfigHistory(ConfigHistoryRequest): read Configs key;
             ConfigList(ConfigListRequest): list;

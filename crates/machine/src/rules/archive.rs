@@ -1,7 +1,7 @@
 //! The archive: finished idempotency records move from memory into record files on disk.
 //!
 //! When a namespace has enough finished records, one commit replaces them with a [`RecordFile`]: a
-//! slot of fixed size for each record. The records themselves leave in `ApplyOutput::archived`,
+//! small slot for each record. The records themselves leave in `ApplyOutput::archived`,
 //! and the member writes them to a file. The file's id is the revision of that commit.
 //!
 //! # Rules never read a file
@@ -22,6 +22,7 @@
 //! `docs/design/0008-record-files.md` has the reasons.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -44,7 +45,7 @@ use crate::tables::record_index::{
 };
 use crate::tables::schema::{
     ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile,
-    RecordSlot, RecordState, Stored as _, WorkKey,
+    RecordSlot, RecordState, Slots, Stored as _, WorkKey,
 };
 use crate::types::*;
 
@@ -366,16 +367,16 @@ impl Commit<'_> {
 
     /// Extends the retention of a record's slot to that of `stub`, or removes the slot.
     fn set_slot(&mut self, key: &ObjectKey, stub: Option<&IdempotencyRecord>) {
-        let Some((id, file, &old)) = self.m.objects.indexes.records.find(key) else { return };
+        let Some((id, file, old)) = self.m.objects.indexes.records.find(key) else { return };
         let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| slot.extended(stub));
         if new != Some(old) {
             let slots = file
                 .slots
                 .iter()
-                .filter_map(|slot| if slot.name == old.name { new } else { Some(*slot) });
+                .filter_map(|slot| if slot.name == old.name { new } else { Some(slot) });
             let slots: Vec<_> = slots.collect();
-            let algorithms = file.algorithms.clone();
-            self.set_file(&file_key(key.namespace(), id), &slots, algorithms);
+            let (algorithms, scopes) = (file.algorithms.clone(), file.scopes.clone());
+            self.set_file(&file_key(key.namespace(), id), &slots, algorithms, scopes);
         }
     }
 
@@ -384,13 +385,17 @@ impl Commit<'_> {
         key: &ObjectKey,
         slots: &[RecordSlot],
         algorithms: Vec<Box<str>>,
+        scopes: Vec<u16>,
     ) {
         let latest = |slot: &RecordSlot| {
             slot.at.plus(slot.retention_ms).plus(slot.retention_ms / SWEEP_DELAY_DIVISOR)
         };
         let sweep_at = slots.iter().map(latest).min();
-        let file = sweep_at
-            .map(|sweep_at| RecordFile { slots: slots.into(), algorithms, sweep_at }.into_object());
+        let counts_as_packed = self.m.cluster_version >= 2;
+        let file = sweep_at.map(|sweep_at| {
+            let slots = Slots::pack(slots);
+            RecordFile { slots, algorithms, sweep_at, counts_as_packed, scopes }.into_object()
+        });
         self.set_object(key, file);
         self.out.changed_files.push(file_id(key));
     }
@@ -399,7 +404,7 @@ impl Commit<'_> {
     pub(crate) fn record_file_due(&mut self, key: &ObjectKey) {
         let Some(file) = self.object::<RecordFile>(key) else { return };
         let slots: Vec<_> = file.slots.iter().filter_map(|slot| slot.as_of(self.m.stamp)).collect();
-        self.set_file(key, &slots, file.algorithms.clone());
+        self.set_file(key, &slots, file.algorithms.clone(), file.scopes.clone());
     }
 
     /// Moves the oldest finished records of a namespace into a new file. It cannot be undone.
@@ -409,6 +414,7 @@ impl Commit<'_> {
 
         let mut slots = Vec::new();
         let mut algorithms = Vec::<Box<str>>::new();
+        let mut scopes = BTreeSet::new();
         let mut encoded = Vec::new();
         let mut bytes = 0;
         for key in keys {
@@ -435,12 +441,15 @@ impl Commit<'_> {
             let slot = RecordSlot::new(&key, &record, done, number);
             bytes += slot.disk_bytes();
             slots.push(slot);
+            if self.m.cluster_version >= 2 {
+                scopes.insert(RecordFile::scope_hash(split_name(key.name()).0));
+            }
             self.set_object_silently(&key, None);
             encoded.push(FinishedRecord { name: slot.name, key, record }.encode());
         }
 
         slots.sort_unstable_by_key(|slot| slot.name);
-        self.set_file(&file_key(namespace, self.at.0), &slots, algorithms);
+        self.set_file(&file_key(namespace, self.at.0), &slots, algorithms, Vec::from_iter(scopes));
         self.out.archived.push((self.at.0, encoded));
     }
 }
@@ -492,8 +501,8 @@ impl FinishedRecord {
     }
 
     /// The time from the first attempt to the completion. A stub does not have it.
-    fn duration_ms(&self) -> u64 {
-        self.done().at.0.saturating_sub(self.record.first.0)
+    fn duration_ms(&self, machine: &Machine) -> u64 {
+        machine.ms_ago(self.record.first).saturating_sub(machine.ms_ago(self.done().at))
     }
 
     /// The record with its current retention, or `None` if it has expired or was replaced.
@@ -536,7 +545,7 @@ impl FinishedRecord {
 }
 
 impl RecordFile {
-    fn slot_of(&self, record: &FinishedRecord) -> Option<&RecordSlot> {
+    fn slot_of(&self, record: &FinishedRecord) -> Option<RecordSlot> {
         self.slot(&record.name).filter(|slot| slot.matches(record))
     }
 
@@ -547,18 +556,18 @@ impl RecordFile {
 
     /// About how many bytes of the file are still needed.
     pub fn live_bytes(&self) -> u64 {
-        self.slots.iter().map(RecordSlot::disk_bytes).sum()
+        self.slots.disk_bytes()
     }
 
     /// About how large a record is, or zero if the file no longer has it.
     pub fn bytes_of(&self, name: &NameHash) -> u64 {
-        self.slot(name).map_or(0, RecordSlot::disk_bytes)
+        self.slot(name).map_or(0, |slot| slot.disk_bytes())
     }
 
     /// Whether the file still has a record that callers can list and delete.
     pub(crate) fn has_listed_records(&self, now: LogTime) -> bool {
         self.slots.iter().any(|slot| {
-            slot.as_of(now).is_some() && !is_work_key(self.algorithm_of(slot).as_bytes())
+            slot.as_of(now).is_some() && !is_work_key(self.algorithm_of(&slot).as_bytes())
         })
     }
 
@@ -655,7 +664,7 @@ impl RecordRef {
             return;
         };
         message.result = Some(found.result(self.is_retained));
-        message.first_seen_ms += found.duration_ms();
+        message.first_seen_ms += found.duration_ms(machine);
         message.fingerprint = record.fingerprint();
         message.note = record.note.to_string();
         message.decided_by = record.decided_by.as_deref().map(str::to_owned);
@@ -676,7 +685,7 @@ impl RecordRef {
             }) => {
                 if let Some(found) = self.find(replay.attempt, records) {
                     replay.result = Some(found.result(self.is_retained));
-                    replay.first_seen_ms += found.duration_ms();
+                    replay.first_seen_ms += found.duration_ms(machine);
                     replay.note = found.record.note.to_string();
                 }
                 (&replay.result, replay.failed, replay.attempt)

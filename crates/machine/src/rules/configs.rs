@@ -423,10 +423,13 @@ impl Commit<'_> {
             return Err(unexpected(info.key, config));
         }
         check_no_rollout(info.key, config)?;
+
+        let is_by_user = info.author.is_empty() && self.m.cluster_version >= 2;
+        let author = if is_by_user { &self.txn.principal } else { info.author };
         Ok(ConfigVersion {
             number: config.newest.max(config.skipped_up_to) + 1,
             revision: self.at,
-            author: info.author.into(),
+            author: author.into(),
             comment: info.comment.into(),
             time_ms: self.m.wall.0,
             schema: config.schema_number(),

@@ -268,7 +268,7 @@ fn run_begin(
     // request still gets its result.
     if let Some(refusal) = record.fingerprint_mismatch(begin) {
         if let Some((first, done)) = record.corrected(begin, now) {
-            return reply(replay(&begin.key, first, done, now)?);
+            return reply(replay(&begin.key, first, done, commit.m)?);
         }
         if !record.is_replaceable() {
             return Err(refusal);
@@ -278,7 +278,7 @@ fn run_begin(
     }
 
     let phase = match &record.state {
-        RecordState::Done(done) => return reply(replay(&begin.key, &record, done, now)?),
+        RecordState::Done(done) => return reply(replay(&begin.key, &record, done, commit.m)?),
         RecordState::Open(open) if commit.is_overdue(&key, open) => AttemptPhase::Abandoned,
         RecordState::Open(open) => open.phase,
     };
@@ -310,7 +310,7 @@ fn run_begin(
             let step = record.into_owned();
             reply(commit.skip_step(&key, step)?)
         }
-        AttemptPhase::Skipped => reply(record.skipped(now)),
+        AttemptPhase::Skipped => reply(record.skipped(commit.m)),
     }
 }
 
@@ -358,7 +358,7 @@ impl Rule for v1::IdempotencyOnceRequest {
         }
 
         match record {
-            Some(record) if already_done => check_replayable(&self.key, record, now)?,
+            Some(record) if already_done => check_replayable(&self.key, record, commit.m)?,
             _ => commit.store_finished(&key, &begin, self.result.as_ref())?,
         }
 
@@ -390,9 +390,14 @@ fn begin_of_once(once: &v1::IdempotencyOnceRequest) -> Begin {
 }
 
 /// Refuses unless the work of a claimed key counts as done, and its result can be returned.
-fn check_replayable(key: &str, record: &IdempotencyRecord, now: LogTime) -> Result<(), Rejection> {
+fn check_replayable(
+    key: &str,
+    record: &IdempotencyRecord,
+    machine: &Machine,
+) -> Result<(), Rejection> {
+    let now = machine.stamp;
     match &record.state {
-        RecordState::Done(done) => replay(key, record, done, now).map(drop),
+        RecordState::Done(done) => replay(key, record, done, machine).map(drop),
         RecordState::Open(open) => match open.phase {
             AttemptPhase::Skipped => Ok(()),
             AttemptPhase::Running => Err(running(key, record, now)),
@@ -977,22 +982,22 @@ impl IdempotencyRecord {
     }
 
     /// The reply for work that counts as done although its outcome is unknown.
-    fn skipped(&self, now: LogTime) -> BeginResult {
+    fn skipped(&self, machine: &Machine) -> BeginResult {
         let since = if let RecordState::Open(open) = &self.state { open.began } else { self.first };
         BeginResult::Replay(v1::IdempotencyReplay {
             result: Some(v1::IdempotencyResult::default()),
-            finished_ms: now.0.saturating_sub(since.0),
+            finished_ms: machine.ms_ago(since),
             unconfirmed: true,
-            ..self.replayed(now)
+            ..self.replayed(machine)
         })
     }
 
-    fn replayed(&self, now: LogTime) -> v1::IdempotencyReplay {
+    fn replayed(&self, machine: &Machine) -> v1::IdempotencyReplay {
         v1::IdempotencyReplay {
             attempt: self.attempt.0,
             attempt_no: self.number,
-            first_seen_ms: now.0.saturating_sub(self.first.0),
-            retention_remaining_ms: self.remaining_ms(now),
+            first_seen_ms: machine.ms_ago(self.first),
+            retention_remaining_ms: self.remaining_ms(machine.stamp),
             note: self.note.to_string(),
             ..Default::default()
         }
@@ -1242,7 +1247,6 @@ impl IdempotencyRecord {
             state: self.state_at(now).unwrap_or_default().to_owned(),
             attempt: self.attempt.0,
             attempt_no: self.number,
-            first_seen_ms: now.0.saturating_sub(self.first.0),
             since_ms: now.0.saturating_sub(since.0),
             remaining_ms: self.remaining_ms(now),
             retention_ms: self.retention_ms,
@@ -1404,7 +1408,7 @@ impl Commit<'_> {
         mut step: IdempotencyRecord,
     ) -> Result<BeginResult, Rejection> {
         step.attempt = self.issue_token(key)?;
-        let reply = step.skipped(self.m.stamp);
+        let reply = step.skipped(self.m);
         self.put_object(key, step);
         Ok(reply)
     }
@@ -1747,7 +1751,7 @@ impl Commit<'_> {
         done: &DoneRecord,
     ) {
         let Some((_, begin)) = waiters.first() else { return };
-        let replay = replay(&begin.key, record, done, self.m.stamp);
+        let replay = replay(&begin.key, record, done, self.m);
         let reply = replay
             .map(|result| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, result))));
         for (number, _) in waiters {
@@ -1792,7 +1796,7 @@ impl Commit<'_> {
                 let waiters = self.waiting_begins(key);
                 let record = self.extend_for_waiters(key, &waiters);
                 for (number, begin) in waiters {
-                    self.end_begin(number, &begin, Ok(record.skipped(now)));
+                    self.end_begin(number, &begin, Ok(record.skipped(self.m)));
                 }
             }
             AttemptPhase::Abandoned => {
@@ -2077,8 +2081,9 @@ fn replay(
     key: &str,
     record: &IdempotencyRecord,
     done: &DoneRecord,
-    now: LogTime,
+    machine: &Machine,
 ) -> Result<BeginResult, Rejection> {
+    let now = machine.stamp;
     let mut result = done.stored_result();
     if let Some(lost) = &result.not_retained {
         let refuse = |reason: String| {
@@ -2108,8 +2113,8 @@ fn replay(
     Ok(BeginResult::Replay(v1::IdempotencyReplay {
         result: Some(result),
         failed: done.failed,
-        finished_ms: now.0.saturating_sub(done.at.0),
-        ..record.replayed(now)
+        finished_ms: machine.ms_ago(done.at),
+        ..record.replayed(machine)
     }))
 }
 
@@ -2216,10 +2221,18 @@ impl Machine {
         let name = String::from_utf8_lossy(key.name());
         let (scope, name) = name.split_once('\0').unwrap_or(("", &name));
         let mut message = record.to_message(scope, name, self.stamp);
+        message.first_seen_ms = self.ms_ago(record.first);
+        let since_ms = self.with_outages(message.since_ms);
         if record.phase().is_some() {
             // A restore may have lost a later attempt.
             message.since_ms =
                 message.since_ms.min(self.stamp.0.saturating_sub(self.recovery.began.0));
+
+            // A remembered reply can contain this message, and version 1 must keep its bytes.
+            let has_outages = since_ms > message.since_ms && !self.outages.is_empty();
+            message.downtime_ms = has_outages.then_some(since_ms - message.since_ms);
+        } else {
+            message.since_ms = since_ms;
         }
         match record.archived() {
             Some(_) => v1::IdempotencyRecord { fingerprint: None, ..message },

@@ -9,8 +9,8 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::text;
 use crate::entry::tree::Znode;
 use crate::tables::schema::{
-    CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey,
-    Pool, Queue, RecordFile, RecordTombstone, Service, Stored, StoredSum,
+    CheckDeadline, Crash, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents,
+    ObjectKey, Pool, Queue, RecordFile, RecordTombstone, Service, Stored, StoredSum,
 };
 
 impl Commit<'_> {
@@ -47,9 +47,9 @@ impl Commit<'_> {
             Queue::KIND => self.queue_due(key),
             LockEvents::KIND => self.lock_events_due(key),
 
-            Instance::KIND => self.evict_instance(key),
+            Instance::KIND => self.instance_due(key),
             CheckDeadline::KIND => self.heartbeat_missed(key),
-            Service::KIND => self.remove_object(key),
+            Service::KIND | Crash::KIND => self.remove_object(key),
 
             CatalogCheck::KIND => self.batched(|commit| commit.check_due(key))?,
             CatalogNode::KIND => self.remove_node(&text(key.name()))?,

@@ -215,6 +215,7 @@ impl Machine {
             (_, Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_)) => {
                 Tier::Coordination
             }
+            (_, Object::Crash(_)) => Tier::Growth,
             // These small objects come with instances, and with Consul's sessions.
             (None, Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_)) => {
                 Tier::Coordination

@@ -12,6 +12,7 @@ pub(crate) mod conditions;
 pub(crate) mod configs;
 pub(crate) mod consul;
 pub(crate) mod counters;
+pub(crate) mod crashes;
 pub(crate) mod idempotency;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;

@@ -56,8 +56,13 @@ impl<'a> QueryContext<'a> {
         }
     }
 
-    /// The current log time, for ages: a quiet cluster may have no new entry for minutes. The state
-    /// itself only changes with entries.
+    /// How long ago something happened: see [`Machine::ms_ago`].
+    pub(crate) fn ms_ago(&self, event: LogTime) -> u64 {
+        self.machine.ms_ago(event).saturating_add(self.idle_ms)
+    }
+
+    /// The current log time, for deadlines: a quiet cluster may have no new entry for minutes. The
+    /// state itself only changes with entries.
     pub(crate) fn now(&self) -> LogTime {
         self.machine.stamp().plus(self.idle_ms)
     }

@@ -298,7 +298,12 @@ impl QueryContext<'_> {
             );
             let has_work_keys =
                 |file: &RecordFile| file.algorithms.iter().any(|name| is_work_key(name.as_bytes()));
-            file_id(files.find(|(_, file)| !L::IS_OF_WORK_KEYS || has_work_keys(file))?.0)
+            let scope = list.names().map(|(scope, _)| scope);
+            let may_have_items = |file: &RecordFile| {
+                scope.as_ref().is_none_or(|scope| file.may_have_scope(scope.as_bytes()))
+                    && (!L::IS_OF_WORK_KEYS || has_work_keys(file))
+            };
+            file_id(files.find(|(_, file)| may_have_items(file))?.0)
         };
         (phase == Phase::Memory || file < cursor.first_new_file).then_some(file)
     }

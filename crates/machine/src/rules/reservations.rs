@@ -114,7 +114,7 @@ impl Pool {
     fn to_message_with_waiters(self, view: &QueryContext<'_>, name: &str) -> v1::Pool {
         let waits = &view.machine.waits;
         let key = ObjectKey::of::<Self>(view.namespace, name.as_bytes());
-        let waited_ms = waits.since(&key).map_or(0, |since| view.now().0.saturating_sub(since.0));
+        let waited_ms = waits.since(&key).map_or(0, |since| view.ms_ago(since));
         v1::Pool { waited_ms, ..self.to_message(name, waits.len(&key)) }
     }
 
@@ -966,8 +966,18 @@ impl Read for v1::PoolGetRequest {
         let pool = view.get::<Pool>("pool", &self.name)?;
 
         let holds = view.machine.pool_holds(view.namespace, &self.name, self.after);
+        let holds = holds.map(|hold| v1::Hold {
+            age_ms: hold.age_ms + view.idle_ms,
+            remaining_ms: hold.remaining_ms.saturating_sub(view.idle_ms),
+            ..hold
+        });
         let (holds, next) = page(holds.map(|hold| (hold.id, Some(hold))), max);
-        let waiters = view.machine.pool_waiters(view.namespace, &self.name).take(max).collect();
+
+        let waiters = view.machine.pool_waiters(view.namespace, &self.name).take(max);
+        let waiters = waiters
+            .map(|waiter| v1::PoolWaiter { waited_ms: waiter.waited_ms + view.idle_ms, ..waiter })
+            .collect();
+
         let pool = Some(pool.to_message_with_waiters(view, &self.name));
         Ok(v1::PoolGetReply { header: None, pool, holds, waiters, next })
     }
@@ -1027,7 +1037,7 @@ impl Machine {
                 quantity: reserve.quantity,
                 session: reserve.session,
                 owner_id: reserve.owner_id.clone(),
-                waited_ms: self.stamp.0 - waiter.since.0,
+                waited_ms: self.ms_ago(waiter.since),
                 wait_remaining_ms: waiter
                     .deadline
                     .map_or(0, |deadline| deadline.0.saturating_sub(self.stamp.0)),
@@ -1054,7 +1064,7 @@ impl Machine {
                 state: hold.state.into(),
                 session: hold.session.0,
                 owner_id: hold.owner.to_string(),
-                age_ms: self.stamp.0 - hold.since.0,
+                age_ms: self.ms_ago(hold.since),
                 remaining_ms: hold.until.0.saturating_sub(self.stamp.0),
                 key: hold.key.as_ref().map_or("", |key| key.text()).to_owned(),
             },

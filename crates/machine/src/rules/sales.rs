@@ -361,7 +361,7 @@ impl QueryContext<'_> {
             pool: text(pool_of_scope(scope).unwrap_or_default()),
             key: text(bare_key),
             effect_key: effect_key_of_work(self.machine, self.namespace, name),
-            since_ms: now.saturating_sub(since.0),
+            since_ms: self.ms_ago(since),
             remaining_ms: until.0.saturating_sub(now),
             ..Default::default()
         }

@@ -279,7 +279,7 @@ impl QueryContext<'_> {
         self.machine.objects.any(&id.key(self.namespace)).is_none().then(|| v1::Job {
             id: id.to_string(),
             state: job_state_name(record.number as usize).to_owned(),
-            since_ms: self.now().0.saturating_sub(done.at.0),
+            since_ms: self.ms_ago(done.at),
             remaining_ms: record.remaining_ms(self.now()),
             details_expired: true,
             ..Default::default()

@@ -8,6 +8,7 @@ use crate::commit::{Commit, tombstone};
 use crate::entry::command::{Limit, NEVER_EXPIRES_MS, OnExpire, SessionApi, SessionCreate};
 use crate::entry::reply::{Change, OpReply, Rejection, SessionEvent, name};
 use crate::entry::rule_error::{RuleError, ensure};
+use crate::entry::texts;
 use crate::tables::schema::{LOCKS, ObjectKey};
 use crate::tables::sessions::{Session, SessionAttrs};
 use crate::types::*;
@@ -117,7 +118,12 @@ impl Commit<'_> {
             self.out.sessions.push(SessionEvent::ExpiryDropped { id, token });
             return Ok(OpReply::Done);
         }
+
+        let dying = self.dying_with_session(id);
         self.end_session(id)?;
+        for process in &dying {
+            self.record_crash(process, texts::SESSION_ENDED);
+        }
         Ok(OpReply::SessionEnded)
     }
 

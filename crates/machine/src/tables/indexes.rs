@@ -40,6 +40,7 @@ pub(crate) struct Indexes {
     pub(crate) unknown_outcomes: u64,
     /// The number of idempotency records that are not archived.
     pub(crate) records_in_memory: u64,
+    crashes: CountBy<u8>,
 }
 
 /// The old and the new version of an object, as their concrete type.
@@ -74,6 +75,11 @@ impl Indexes {
             Queue::KIND => self.update_queue(key, both(old, new)),
             Schedule::KIND => self.schedules.update(key, both(old, new)),
             LockEvents::KIND => self.lock_events.update(key, both(old, new)),
+            Crash::KIND => {
+                let letter = key.name().first().copied().unwrap_or_default();
+                self.crashes.add(letter, new.is_some().into());
+                self.crashes.remove(&letter, old.is_some().into());
+            }
 
             IdempotencyRecord::KIND => self.update_record(key, both(old, new)),
             RecordFile::KIND => self.records.update_file(key, new.and_then(RecordFile::shared)),
@@ -92,6 +98,11 @@ impl Indexes {
             ConsulSession::KIND => self.catalog.update_session(both(old, new)),
             _ => {}
         }
+    }
+
+    /// The number of crashes of this kind.
+    pub(crate) fn crashes(&self, kind: CrashKind) -> u64 {
+        self.crashes.get(&(kind as u8))
     }
 
     /// Updates the indexes that cover several kinds: the sizes of Consul's nodes, the keys of open

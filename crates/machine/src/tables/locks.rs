@@ -8,6 +8,7 @@
 //! is small. All others are [`Lock::Wide`]. Its holds are changed one by one, so each reader costs
 //! the same, even if there are thousands. The rules are in `rules/locks`.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -676,6 +677,13 @@ impl LockIndex {
 }
 
 impl Locks {
+    /// The number of locks, without those that are only in their delay.
+    pub(crate) fn count_with_holders(&self) -> u64 {
+        let delayed: BTreeSet<_> = self.index.deadlines.iter().map(|(_, key, _)| key).collect();
+        let without_holder = delayed.into_iter().filter_map(|key| self.wide(key));
+        (self.held.len() - without_holder.filter(|wide| wide.live.is_empty()).count()) as u64
+    }
+
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<&Lock> {
         self.held.get(key)
     }

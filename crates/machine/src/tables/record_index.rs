@@ -11,8 +11,9 @@ use crate::entry::codec;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{
     Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
-    RowChange, StoreState, Stored as _, StoredSum, is_step,
+    RowChange, SlotHashes, StoreState, Stored as _, StoredSum, is_step,
 };
+use crate::tables::slot_index::{SlotEntry, SlotIndex};
 use crate::tables::visits::{Map, Set};
 use crate::types::*;
 
@@ -64,10 +65,41 @@ pub(crate) fn position_of_slot(slot: &RecordSlot) -> u64 {
     position(slot.key_hash, name_prefix(&slot.name))
 }
 
-fn slots_at(slots: &[RecordSlot], at: u64) -> impl Iterator<Item = &RecordSlot> {
+fn position_of_hashes(slot: &SlotHashes) -> u64 {
+    position(slot.key_hash, name_prefix(&slot.name))
+}
+
+fn slots_at(slots: &[SlotHashes], at: u64) -> impl Iterator<Item = &SlotHashes> {
     let rest = &slots[slots.partition_point(|slot| name_prefix(&slot.name) < at as u32)..];
     let similar = rest.iter().take_while(move |slot| name_prefix(&slot.name) == at as u32);
-    similar.filter(move |slot| position_of_slot(slot) == at)
+    similar.filter(move |slot| position_of_hashes(slot) == at)
+}
+
+/// Short numbers for the ids of files, because each entry of a [`SlotIndex`] has one. They differ
+/// between members, so nothing may depend on their order.
+#[derive(Default)]
+struct FileNumbers {
+    numbers: BTreeMap<u64, u32>,
+    ids: Vec<u64>,
+    unused: Vec<u32>,
+}
+
+impl FileNumbers {
+    /// The number of a file, which gets one if it is new.
+    fn of(&mut self, id: u64) -> u32 {
+        *self.numbers.entry(id).or_insert_with(|| {
+            let number = self.unused.pop().unwrap_or_else(|| {
+                self.ids.push(0);
+                u32::try_from(self.ids.len() - 1).expect("so many files do not fit into memory")
+            });
+            self.ids[number as usize] = id;
+            number
+        })
+    }
+
+    fn release(&mut self, id: u64) {
+        self.unused.extend(self.numbers.remove(&id));
+    }
 }
 
 /// Something that may have the key of a search.
@@ -118,11 +150,12 @@ pub(crate) fn file_bytes(key: &ObjectKey, record: &IdempotencyRecord) -> u64 {
 pub(crate) struct RecordIndex {
     pub(crate) files: Map<u64, Arc<RecordFile>>,
     /// The position of each archived record, and its file. The slot has the whole hash of the name.
-    names: Map<NamespaceId, Set<(u64, u64)>>,
+    names: Map<NamespaceId, SlotIndex>,
+    file_numbers: FileNumbers,
     /// The records in memory, and the jobs and holds that have a key, by position.
     keyed: Set<(NamespaceId, u64, ObjectKey)>,
     /// Set while a snapshot is loaded. `names` is then built at the end, which is much faster.
-    loaded: Option<BTreeMap<NamespaceId, Vec<(u64, u64)>>>,
+    loaded: Option<BTreeMap<NamespaceId, Vec<SlotEntry>>>,
     pub(crate) archived: u64,
     /// The size of the records in files and in the record store.
     pub(crate) disk_bytes: ByNamespace,
@@ -140,19 +173,19 @@ pub(crate) struct RecordIndex {
 
 impl RecordIndex {
     /// The id and the index of the file that has a slot for this record, and the slot.
-    pub(crate) fn find(&self, key: &ObjectKey) -> Option<(u64, &RecordFile, &RecordSlot)> {
+    pub(crate) fn find(&self, key: &ObjectKey) -> Option<(u64, &RecordFile, RecordSlot)> {
         // Most keys are new, and the cheap hash shows that.
         let names = self.names.get(&key.namespace())?;
         let (_, bare_key) = split_name(key.name());
         let key_hash = key_hash(bare_key);
-        let (nearest, _) = names.range((position(key_hash, 0), 0)..).next()?;
-        if *nearest > position(key_hash, u32::MAX) {
+        let nearest = names.from(position(key_hash, 0)).next()?.position;
+        if nearest > position(key_hash, u32::MAX) {
             return None;
         }
 
         let name = short_hash(key.as_bytes());
         let at = position(key_hash, name_prefix(&name));
-        self.files_at(key.namespace(), at).find_map(|id| {
+        self.files_at(key.namespace(), at).into_iter().find_map(|id| {
             let file = self.files.get(&id)?;
             Some((id, &**file, file.slot(&name)?))
         })
@@ -246,28 +279,32 @@ impl RecordIndex {
             self.files.remove(&id)
         };
 
-        let [old, new] = [old.as_ref(), new].map(|file| file.map_or(&[][..], |file| &file.slots));
+        let files = [old.as_ref(), new];
+        let [old_bytes, new_bytes] =
+            files.map(|file| file.map_or(0, |file| file.slots.disk_bytes()));
+        self.disk_bytes.add(key.namespace(), new_bytes);
+        self.disk_bytes.remove(key.namespace(), old_bytes);
+
+        let [old, new] = files.map(|file| file.map_or(&[][..], |file| file.slots.hashes()));
         self.archived += new.len() as u64;
         subtract(&mut self.archived, old.len() as u64);
-        self.disk_bytes.add(key.namespace(), new.iter().map(RecordSlot::disk_bytes).sum());
-        self.disk_bytes.remove(key.namespace(), old.iter().map(RecordSlot::disk_bytes).sum());
 
         // While a snapshot loads, the names are only collected, and indexed all at once afterwards.
+        let file = self.file_numbers.of(id);
+        let entry = |position| SlotEntry { position, file };
         if let Some(loaded) = &mut self.loaded {
-            loaded
-                .entry(key.namespace())
-                .or_default()
-                .extend(new.iter().map(|slot| (position_of_slot(slot), id)));
-            return;
+            let entries = new.iter().map(position_of_hashes).map(entry);
+            return loaded.entry(key.namespace()).or_default().extend(entries);
         }
 
         let names = self.names.entry(key.namespace()).or_default();
-        for at in difference(old, new) {
-            names.remove(&(at, id));
-        }
-        names.extend(difference(new, old).map(|at| (at, id)));
+        difference(old, new).for_each(|at| names.remove(entry(at)));
+        difference(new, old).for_each(|at| names.insert(entry(at)));
         if names.is_empty() {
             self.names.remove(&key.namespace());
+        }
+        if !self.files.contains_key(&id) {
+            self.file_numbers.release(id);
         }
     }
 
@@ -334,7 +371,8 @@ impl RecordIndex {
         }
 
         for id in self.files_at(namespace, at) {
-            let slots = self.files.get(&id).into_iter().flat_map(|file| slots_at(&file.slots, at));
+            let slots =
+                self.files.get(&id).into_iter().flat_map(|file| slots_at(file.slots.hashes(), at));
             found.extend(slots.map(|slot| Candidate::Archived(id, slot.name)));
         }
     }
@@ -349,17 +387,20 @@ impl RecordIndex {
         let archived = self
             .names
             .get(&namespace)
-            .and_then(|names| names.range((from, 0)..).next())
-            .map(|(at, _)| *at);
+            .and_then(|names| names.from(from).next())
+            .map(|entry| entry.position);
         in_memory.into_iter().chain(archived).min()
     }
 
-    fn files_at(&self, namespace: NamespaceId, at: u64) -> impl Iterator<Item = u64> {
-        self.names
-            .get(&namespace)
-            .into_iter()
-            .flat_map(move |names| names.range((at, 0)..=(at, u64::MAX)))
-            .map(|(_, file)| *file)
+    /// The ids of the files that have a slot at this position, in order.
+    fn files_at(&self, namespace: NamespaceId, at: u64) -> Vec<u64> {
+        let from = self.names.get(&namespace).into_iter().flat_map(|names| names.from(at));
+        let here = from.take_while(|entry| entry.position == at);
+
+        let mut ids: Vec<_> =
+            here.map(|entry| self.file_numbers.ids[entry.file as usize]).collect();
+        ids.sort_unstable();
+        ids
     }
 
     pub(crate) fn begin_load(&mut self) {
@@ -367,15 +408,14 @@ impl RecordIndex {
     }
 
     pub(crate) fn finish_load(&mut self) {
-        for (namespace, mut names) in self.loaded.take().unwrap_or_default() {
-            names.sort_unstable();
-            self.names.insert(namespace, names.into_iter().collect());
+        for (namespace, entries) in self.loaded.take().unwrap_or_default() {
+            self.names.insert(namespace, SlotIndex::from_unsorted(entries));
         }
     }
 }
 
 /// The positions that `slots` has and `others` lacks.
-fn difference(slots: &[RecordSlot], others: &[RecordSlot]) -> impl Iterator<Item = u64> {
-    let positions = slots.iter().map(position_of_slot);
+fn difference(slots: &[SlotHashes], others: &[SlotHashes]) -> impl Iterator<Item = u64> {
+    let positions = slots.iter().map(position_of_hashes);
     positions.filter(move |at| slots_at(others, *at).next().is_none())
 }

@@ -161,6 +161,7 @@ fn a_user_without_permissions_can_call_nothing() {
         let (call, _) = Call::read(number, Default::default()).unwrap();
         let may_ask = path.ends_with("/AcquireMany")
             || path.ends_with("/StepOutcome")
+            || path.contains("Crashes/")
             || name_several.iter().any(|name| path.ends_with(name));
         assert!(is_denied(log.call("", call.clone())), "{path} without a login");
         assert!(may_ask || is_denied(log.call("eve", call.clone())), "{path}");
@@ -169,7 +170,11 @@ fn a_user_without_permissions_can_call_nothing() {
         log.call("root", v1::AccessEnableRequest::default()).unwrap();
     }
     let text = || "x".to_owned();
-    let several: [Op; 9] = [
+    let several: [Op; 11] = [
+        v1::CrashReportRequest { kind: "service".into(), name: text(), ..Default::default() }
+            .into(),
+        v1::CrashDismissRequest { kind: "election".into(), name: text(), ..Default::default() }
+            .into(),
         v1::JobCancelRequest { queue: text(), key: text(), ..Default::default() }.into(),
         v1::JobRunNowRequest { queue: text(), key: text(), ..Default::default() }.into(),
         v1::JobSendRequest { queue: text(), key: text(), ..Default::default() }.into(),

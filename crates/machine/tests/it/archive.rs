@@ -312,7 +312,7 @@ fn a_record_takes_little_memory_and_none_after_its_retention() {
     member.apply((0..4_096).map(|n| once(n, 1_024)).collect());
     assert_eq!(
         (member.machine.archived_records(), (member.machine.memory().used - empty) / 4_096),
-        (4_096, 106)
+        (4_096, 55)
     );
     member.clock = member.machine.next_deadline(0).unwrap().0;
     for files in (0..4).rev() {
@@ -320,6 +320,30 @@ fn a_record_takes_little_memory_and_none_after_its_retention() {
         assert_eq!(member.machine.record_files().count(), files, "one entry removes one file");
     }
     assert_eq!(member.machine.memory().used, empty);
+}
+
+#[test]
+fn a_list_skips_the_files_that_lack_its_scope() {
+    let mut member = Member::new(4);
+    // The first file has only `scope-0`, and the second only `scope-1`.
+    member.apply([0, 2, 4, 6, 1, 3, 5, 7].map(|n| once(n, 10)).into());
+    let files: Vec<_> = member.machine.record_files().map(|(id, _)| id).collect();
+
+    let first_file = |scope: &str| {
+        let request = m!(IdempotencyListRequest, scope: scope);
+        let view = QueryContext::new(&member.machine, NS);
+        let Ok(QueryReply::IdempotencyList(page)) =
+            Query::IdempotencyList(request.clone()).run(&view)
+        else {
+            panic!("the list fails")
+        };
+        file_of_page(&request, &page)
+    };
+
+    assert_eq!(
+        ["scope-0", "scope-1", "other"].map(first_file),
+        [Some(files[0]), Some(files[1]), None]
+    );
 }
 
 #[test]

@@ -24,7 +24,7 @@ const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutH
 
 /// The commands that end, delete or renew something. Alone, they may exceed the work budget.
 const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete CounterDelete \
-    PoolConfigure ScheduleDismiss \
+    PoolConfigure ScheduleDismiss CrashDismiss \
     PoolDelete PoolResize PoolRestock PoolReturn ReservationConfirm ReservationCancel \
     ReservationExtend ReservationCancelWait IdempotencyHeartbeat IdempotencyComplete \
     IdempotencyFail IdempotencyReconcile IdempotencyDelete IdempotencyCancelWait JobAck JobNack \
@@ -439,7 +439,8 @@ fn keys(walk: &mut Walk) {
 
 fn since_version_2(walk: &mut Walk) {
     if walk.version < 2 {
-        walk.missing.retain(|name| !["PoolConfigure", "ScheduleDismiss"].contains(&&**name));
+        let newer = ["PoolConfigure", "ScheduleDismiss", "CrashReport", "CrashDismiss"];
+        walk.missing.retain(|name| !newer.contains(&&**name));
         return;
     }
     walk.run(m!(PoolConfigureRequest, name: "p", key_retention_ms: HOUR_MS));
@@ -450,6 +451,8 @@ fn since_version_2(walk: &mut Walk) {
         })
         .unwrap();
     walk.run(m!(ScheduleDismissRequest, name: "t"));
+    walk.run(m!(CrashReportRequest, kind: "service", name: "gone"));
+    walk.run(m!(CrashDismissRequest, kind: "service", name: "gone"));
 }
 
 fn counters_and_pools(walk: &mut Walk) {

@@ -33,6 +33,8 @@ pub(crate) struct Log {
     pub(crate) steps: Option<Vec<Step>>,
     /// The time of day of the next entries.
     pub(crate) wall: WallTime,
+    /// The total time without a leader, for the next entries.
+    pub(crate) leaderless_ms: u64,
 }
 
 impl Log {
@@ -57,9 +59,9 @@ impl Log {
             cluster_version: CLUSTER_VERSION,
             stamp,
             wall: self.wall,
+            leaderless_ms: self.leaderless_ms,
             origin,
             txns,
-            ..Batch::default()
         };
         let at = Position { index: Index(index), term: Term(1) };
         self.steps.iter_mut().for_each(|steps| steps.push(Step::Entry(at, batch.encode())));
@@ -95,6 +97,7 @@ impl Log {
         Self {
             machine: load(&snapshot(&mut self.machine, 1 << 20)),
             wall: self.wall,
+            leaderless_ms: self.leaderless_ms,
             ..Self::default()
         }
     }

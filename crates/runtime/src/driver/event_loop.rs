@@ -919,6 +919,7 @@ impl DriverLoop {
             memory: machine.memory(),
             memory_by_kind: machine.memory_by_kind(),
             unknown_outcomes: machine.unknown_outcomes(),
+            crashes: machine.crash_counts(),
             stored_records: machine.has_store().then(|| machine.stored_records().0),
             backups: machine.backups().to_vec(),
             znodes: machine.znode_count(),

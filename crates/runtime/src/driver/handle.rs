@@ -326,6 +326,8 @@ pub struct MemberStats {
     pub memory: Memory,
     pub memory_by_kind: [(&'static str, u64); 10],
     pub unknown_outcomes: u64,
+    /// The numbers of crashed elections and services.
+    pub crashes: [(&'static str, u64); 2],
     /// `None` without a record store.
     pub stored_records: Option<u64>,
     pub backups: Vec<tenure_machine::v1::BackupStatus>,

@@ -1436,6 +1436,109 @@ method!(SequenceGetRequest, "/tenure.v1.Sequences/Get", SequenceGetReply, namesp
 reply!(SequenceGetReply, "tenure.v1", "SequenceGetReply", header);
 method!(SequenceListRequest, "/tenure.v1.Sequences/List", SequenceListReply, namespace);
 reply!(SequenceListReply, "tenure.v1", "SequenceListReply", header);
+/// The crash of the last process of a service or an election.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Crash {
+    /// `service` or `election`.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The name of the service, or of the election's lock.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The id of the instance, or the program of the candidate.
+    #[prost(string, tag = "3")]
+    pub process: ::prost::alloc::string::String,
+    /// How the crash was noticed, such as `no heartbeat came in time`.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// When it was noticed, in milliseconds since 1970 by the leader's clock.
+    #[prost(uint64, tag = "5")]
+    pub unix_ms: u64,
+    /// The machine of the process, if known.
+    #[prost(string, tag = "6")]
+    pub host: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CrashListRequest {
+    /// The largest number of items in a page: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "1")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the crashes after this one.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CrashListReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One page of crashes, sorted by kind and name.
+    #[prost(message, repeated, tag = "2")]
+    pub crashes: ::prost::alloc::vec::Vec<Crash>,
+    /// Pass this as `after` to get the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CrashReportRequest {
+    /// Required. `service` or `election`.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Required. The name of the service, or of the election's lock.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// What has crashed. The first 256 bytes are kept.
+    #[prost(string, tag = "3")]
+    pub process: ::prost::alloc::string::String,
+    /// How it has ended, such as its exit code. The first 256 bytes are kept.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// The machine of the process. The first 256 bytes are kept.
+    #[prost(string, tag = "5")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CrashReportReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// It was the last process, so the crash is listed now.
+    #[prost(bool, tag = "2")]
+    pub listed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CrashDismissRequest {
+    /// Required. `service` or `election`.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Required. The name of the service, or of the election's lock.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CrashDismissReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// A crash was listed until this call.
+    #[prost(bool, tag = "2")]
+    pub dismissed: bool,
+}
+method!(CrashListRequest, "/tenure.v1.Crashes/List", CrashListReply, namespace);
+reply!(CrashListReply, "tenure.v1", "CrashListReply", header);
+method!(CrashReportRequest, "/tenure.v1.Crashes/Report", CrashReportReply, namespace);
+reply!(CrashReportReply, "tenure.v1", "CrashReportReply", header);
+method!(CrashDismissRequest, "/tenure.v1.Crashes/Dismiss", CrashDismissReply, namespace);
+reply!(CrashDismissReply, "tenure.v1", "CrashDismissReply", header);
 /// Why a call was refused, in a form that programs can use. It is the only detail of a gRPC
 /// status (packed in google.rpc.Status), the body as problem+json over HTTP, and one of the
 /// responses on a pipeline.
@@ -2782,7 +2885,7 @@ pub struct JobGetReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobListRequest {
-    /// Required. The queue whose jobs to list.
+    /// The queue whose jobs to list. Required unless `all_queues` is set.
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
     /// Only jobs in this state, as named in Job, or `all`. Dead jobs whose cleanup is done are listed
@@ -2804,6 +2907,9 @@ pub struct JobListRequest {
     /// jobs, so it can be empty although `next` is not.
     #[prost(string, tag = "7")]
     pub key_contains: ::prost::alloc::string::String,
+    /// List the jobs of all queues that the caller may read, queue by queue. INVALID with `queue`.
+    #[prost(bool, tag = "8")]
+    pub all_queues: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -4113,7 +4219,7 @@ pub struct IdempotencyRecord {
     pub first_seen_ms: u64,
     /// Milliseconds since the newest attempt ended: it reported a result or a failure, or its lease
     /// expired. A running attempt counts from its begin, and an attempt that was restored without a
-    /// result counts from the restore.
+    /// result counts from the restore. Without a result, it leaves out `downtime_ms`.
     #[prost(uint64, tag = "7")]
     pub since_ms: u64,
     /// Milliseconds until the lease expires or the record is deleted. 0: the record stays until it is
@@ -4149,7 +4255,7 @@ pub struct IdempotencyRecord {
     #[prost(string, tag = "18")]
     pub reason: ::prost::alloc::string::String,
     /// If the record needs a decision: when its attempt began, in milliseconds since 1970 by the
-    /// leader's clock. The ages above leave out the time for which the cluster was down.
+    /// leader's clock.
     #[prost(uint64, optional, tag = "19")]
     pub began_unix_ms: ::core::option::Option<u64>,
     /// Present if the record is a step of a job, and has no result yet.
@@ -4161,6 +4267,11 @@ pub struct IdempotencyRecord {
     /// True if the newest attempt was for a webhook's event, and has no result.
     #[prost(bool, optional, tag = "22")]
     pub webhook: ::core::option::Option<bool>,
+    /// If the record has no result: for how long the cluster has had no leader since the moment of
+    /// `since_ms`. Add the two to show that moment. Only clocks that can jump measure this time, so do
+    /// not use it to rule out that a request is still under way.
+    #[prost(uint64, optional, tag = "23")]
+    pub downtime_ms: ::core::option::Option<u64>,
 }
 /// The undecided attempts of a record, before its newest one. Any of them may have done the work.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6297,7 +6408,8 @@ reply!(ScheduleGetReply, "tenure.v1", "ScheduleGetReply", header);
 method!(ScheduleListRequest, "/tenure.v1.Schedules/List", ScheduleListReply, namespace);
 reply!(ScheduleListReply, "tenure.v1", "ScheduleListReply", header);
 /// How the health of an instance is determined. Set exactly one of `ttl_ms`, `http`, `tcp` and
-/// `grpc`. The other fields configure a probe, and are INVALID with `ttl_ms`.
+/// `grpc`. The other fields configure a probe, and are INVALID with `ttl_ms`. The server probes only
+/// the address from which the instance has registered, unless `--check-networks` allows others.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ServiceCheck {
     /// The port to probe at the instance's address: 1 to 65,535. Default: the instance's port.
@@ -6341,7 +6453,8 @@ pub mod service_check {
     }
 }
 /// The TLS settings of a probe. The certificate of the instance must come from an authority that
-/// the leader's machine trusts. The probe presents no client certificate.
+/// the leader's machine trusts. For a private authority, start the members with `SSL_CERT_FILE`. The
+/// probe presents no client certificate.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeTls {
     /// The name to send in the handshake and to expect in the certificate, at most 253 bytes. Default:
@@ -6725,6 +6838,10 @@ pub struct ServiceInstance {
     /// The machine that registered the instance, if known.
     #[prost(string, tag = "15")]
     pub host: ::prost::alloc::string::String,
+    /// True if the instance is critical, and has also been drained. It will be draining when it
+    /// recovers.
+    #[prost(bool, optional, tag = "16")]
+    pub drained: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ServiceWatchRequest {
@@ -6992,6 +7109,9 @@ pub struct Session {
     /// sessions, only what the caller may read.
     #[prost(message, repeated, tag = "11")]
     pub owned: ::prost::alloc::vec::Vec<Owned>,
+    /// From Get: true if the caller may not use or end the session.
+    #[prost(bool, optional, tag = "12")]
+    pub read_only: ::core::option::Option<bool>,
 }
 /// An object that is deleted or released when its session ends.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

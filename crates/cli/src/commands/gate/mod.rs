@@ -744,7 +744,9 @@ async fn for_requests(
         // The gate notes each request in its record as `METHOD PATH`.
         let (method, path) = noted_request(&record.note).split_once(' ').unwrap_or_default();
         record.scope.starts_with(SCOPE_PREFIX)
-            && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
+            && filter
+                .since
+                .is_none_or(|since| Duration::from_millis(super::once::age_ms(record)) <= since)
             && filter.route.as_ref().is_none_or(|route| {
                 method
                     .parse()
@@ -820,7 +822,7 @@ fn rows(requests: &[Request]) -> Vec<Vec<String>> {
                 noted_request(&record.note),
                 record.state,
                 response_status,
-                format_duration_ms(record.since_ms),
+                format_duration_ms(super::once::age_ms(record)),
                 caller
             ]
         },

@@ -1,7 +1,8 @@
 //! The tour in a browser, for `tenure tour --serve` and for `/tour/` of a member.
 //!
-//! GET returns the files in `web/tour/` and the text of each story (demo scenario). A POST to a
-//! story's name runs it, and streams one JSON line per event, including the diagram so far.
+//! GET returns the files in `web/tour/`, the text of each story (demo scenario) and the quiz. A
+//! POST to a story's name runs it, and streams one JSON line per event, including the diagram so
+//! far.
 //!
 //! Each story runs in a child process, so it shares no memory, log, metrics or signals with a real
 //! member, and its panic cannot stop a member. The child exits and removes its directory when its
@@ -25,6 +26,7 @@ use tenure_http::web::set_page_headers;
 use tenure_platform::PLATFORM;
 use tenure_server::TourBody;
 use tenure_tour::book::{DEFAULT_ADDRESS, with_endpoint};
+use tenure_tour::quiz::QUESTIONS;
 use tenure_tour::{ActRun, GROUPS, Progress, Scene, Story, svg};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -155,7 +157,15 @@ fn contents() -> Value {
     };
     let groups =
         GROUPS.iter().map(|(title, stories)| (title, stories.iter().map(texts).collect::<Value>()));
-    groups.map(|(title, stories)| json!({ "title": title, "stories": stories })).collect()
+    let groups = groups.map(|(title, stories)| json!({ "title": title, "stories": stories }));
+
+    let questions = QUESTIONS.iter().map(|it| {
+        json!({
+            "question": it.question, "choices": it.choices, "correct": it.correct,
+            "explanation": it.explanation, "story": it.story,
+        })
+    });
+    json!({ "groups": groups.collect::<Value>(), "questions": questions.collect::<Value>() })
 }
 
 // ---- The parent ----

@@ -157,6 +157,17 @@ fn a_keyed_request_has_a_largest_size() {
     );
 }
 
+#[test]
+fn a_very_large_form_with_too_many_fields_is_not_forwarded() {
+    let app = App::charging();
+    let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /upload'\nmax_body = '64MiB'\n");
+    let headers = "Idempotency-Key: k\r\nContent-Type: multipart/form-data; boundary=b\r\n";
+
+    let response = gate.send("POST /upload", headers, "\r\n--b\r\n\r\nvalue".repeat(1_400_000));
+
+    assert_eq!((response.status(), app.runs()), (413, 0));
+}
+
 /// Requests that may run twice need no decision by an operator.
 #[test]
 fn a_route_can_run_again_after_an_unknown_outcome() {

@@ -264,6 +264,16 @@ impl Machine {
         self.caller(principal, namespace).session(session)
     }
 
+    /// Whether [`Self::may_use`] would refuse the caller. In observe mode, this counts no denial.
+    pub fn is_read_only(
+        &self,
+        principal: PrincipalRef<'_>,
+        namespace: NamespaceId,
+        session: SessionId,
+    ) -> bool {
+        self.caller(principal, namespace).without_counting().session(session).is_err()
+    }
+
     /// Whether the session exists in this namespace, and `api` can use it.
     pub fn session_exists(
         &self,
@@ -431,6 +441,8 @@ impl<'a> Caller<'a> {
         let (scope, fact, name) = match names {
             NameSet::One(name) => ("", "name", name),
             NameSet::Prefix(name) => ("names that begin with ", "prefix", name),
+            // A zero byte is the first possible key.
+            NameSet::Range([0], None) => ("", "prefix", &b""[..]),
             NameSet::Range(name, _) => ("the range that starts at ", "prefix", name),
         };
         let name = name.escape_ascii().to_string();

@@ -45,6 +45,15 @@ impl CheckPermissions for v1::RedriveRequest {
     }
 }
 
+impl CheckPermissions for v1::JobListRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        if self.all_queues {
+            return caller.logged_in();
+        }
+        caller.may(Kind::Queues, Verb::Read, NameSet::One(self.queue.as_bytes()))
+    }
+}
+
 impl CheckPermissions for v1::QueueConfigureRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
         caller.may(Kind::Queues, Verb::Manage, NameSet::One(self.queue.as_bytes()))?;

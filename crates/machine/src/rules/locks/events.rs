@@ -46,7 +46,7 @@ impl Commit<'_> {
 
     /// Describes the client behind a session. A client can claim any `user` in its metadata, so the
     /// authenticated user takes precedence.
-    fn actor(&self, session: SessionId) -> Option<Box<Actor>> {
+    pub(crate) fn actor(&self, session: SessionId) -> Option<Box<Actor>> {
         let attrs = &self.m.sessions.get(session)?.attrs;
         let metadata = |name: &str| {
             attrs.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it)

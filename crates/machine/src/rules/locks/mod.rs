@@ -60,7 +60,7 @@ use crate::tables::locks::{
     HoldDelay, HoldKey, HoldLocation, HoldMode, Lock, LockHold, LockShape, PERMITS_MAX, Permits,
     PlainLock, PublishedValue, WideLock, lock_key,
 };
-use crate::tables::schema::{Kind, LockEvent, LockEventKind, ObjectKey};
+use crate::tables::schema::{CrashKind, Kind, LockEvent, LockEventKind, ObjectKey};
 use crate::tables::waits::{Acquire, AcquireOptions, OnDeadlock, WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
@@ -214,6 +214,9 @@ impl Rule for v1::LockAcquireRequest {
         let items = vec![(lock_key(commit.txn.namespace, self.name.as_bytes()), mode)];
         let params = params!(self, self.reentrant, given_value(self), self.campaign);
         let (want, granted) = commit.acquire(&params, items, false)?;
+        if self.campaign {
+            commit.forget_crash(CrashKind::Election, commit.txn.namespace, self.name.as_bytes());
+        }
         granted.map_or_else(
             || Ok(Self::Reply::default()),
             |granted| commit.single_lock_reply(&want, granted, 0),

@@ -34,7 +34,7 @@ impl Read for v1::LockGetRequest {
 
         let events = view.machine.lock_events(view.namespace, name);
         let newest = &events[events.len().saturating_sub(events_max)..];
-        lock.events = newest.iter().map(|event| event_message(view.now(), event)).collect();
+        lock.events = newest.iter().map(|event| event_message(view, event)).collect();
         Ok(v1::LockGetReply { lock: Some(lock), ..Default::default() })
     }
 }
@@ -97,7 +97,7 @@ impl Read for v1::LockListRequest {
         if self.history_ms > 0 {
             let reason = "`history_ms` cannot be used with `waited` or `elections`";
             ensure(!is_filtered, "history_ms", reason)?;
-            let with_events = |name, all| history(view.now(), name, all, self.history_ms);
+            let with_events = |name, all| history(view, name, all, self.history_ms);
             let (locks, next) =
                 view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
             return Ok(v1::LockListReply { locks, next, ..Default::default() });
@@ -183,7 +183,7 @@ impl Machine {
     }
 
     /// Whether the lock's holder or its first waiter campaigns. A leader in its lock delay counts.
-    fn is_election(&self, key: &ObjectKey) -> bool {
+    pub(crate) fn is_election(&self, key: &ObjectKey) -> bool {
         let first_hold = self.locks.wide(key).and_then(|wide| wide.holds.values().next());
         if first_hold.is_some_and(|hold| hold.campaign) {
             return true;
@@ -197,10 +197,14 @@ impl Machine {
 }
 
 /// A lock with its events of the last `span_ms`. `None` if there are none.
-fn history(now: LogTime, name: String, all: &LockEvents, span_ms: u64) -> Option<v1::Lock> {
-    let newest =
-        all.recent(now).rev().take_while(|event| now.0.saturating_sub(event.at.0) <= span_ms);
-    let mut events: Vec<_> = newest.map(|event| event_message(now, event)).collect();
+fn history(
+    view: &QueryContext<'_>,
+    name: String,
+    all: &LockEvents,
+    span_ms: u64,
+) -> Option<v1::Lock> {
+    let newest = all.recent(view.now()).rev().take_while(|event| view.ms_ago(event.at) <= span_ms);
+    let mut events: Vec<_> = newest.map(|event| event_message(view, event)).collect();
     events.reverse();
     (!events.is_empty()).then(|| v1::Lock { name, events, ..Default::default() })
 }
@@ -229,7 +233,7 @@ fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
         permits: info.permits,
         permits_free: info.permits_free,
         events: Vec::new(),
-        waited_ms: since.map_or(0, |since| view.now().0.saturating_sub(since.0)),
+        waited_ms: since.map_or(0, |since| view.ms_ago(since)),
         should_yield: view.machine.should_yield(&key),
         protocol: v1::LockProtocol::Tenure.into(),
         election: view.machine.is_election(&key),
@@ -249,7 +253,7 @@ fn holder_message(view: &QueryContext<'_>, hold: &HoldInfo) -> v1::LockHolder {
         session: holder.session.0,
         session_token: view.machine.session(holder.session).map_or(0, |session| session.token),
         owner_id: text(&holder.owner),
-        held_ms: now.saturating_sub(holder.since.0),
+        held_ms: view.ms_ago(holder.since),
         remaining_ms: (view.remaining_ms)(holder.session),
         session_name,
         metadata,
@@ -272,7 +276,7 @@ fn waiter_message(view: &QueryContext<'_>, waiter: &WaiterInfo, position: u64) -
         position,
         session: waiter.session.0,
         owner_id: text(&waiter.owner),
-        waited_ms: now.saturating_sub(waiter.since.0),
+        waited_ms: view.ms_ago(waiter.since),
         wait_remaining_ms: waiter.deadline.map_or(0, |deadline| deadline.0.saturating_sub(now)),
         session_name,
         metadata,
@@ -300,7 +304,7 @@ fn mode(mode: HoldMode) -> v1::LockMode {
     }
 }
 
-fn event_message(now: LogTime, event: &LockEvent) -> v1::LockEvent {
+fn event_message(view: &QueryContext<'_>, event: &LockEvent) -> v1::LockEvent {
     let kind = match event.kind {
         LockEventKind::Granted => "granted",
         LockEventKind::Released => "released",
@@ -321,15 +325,16 @@ fn event_message(now: LogTime, event: &LockEvent) -> v1::LockEvent {
         .map(|(name, text)| (name.to_owned(), text.to_string()))
         .collect();
 
+    let began = LogTime(event.at.0.saturating_sub(event.after_ms));
     v1::LockEvent {
         metadata,
         kind: kind.to_owned(),
-        ago_ms: now.0.saturating_sub(event.at.0),
+        ago_ms: view.ms_ago(event.at),
         unix_ms: event.wall.0,
         token: event.token.0,
         session: event.session.0,
         owner_id: text(&event.owner),
-        after_ms: event.after_ms,
+        after_ms: view.ms_ago(began).saturating_sub(view.ms_ago(event.at)),
         detail: event.detail.to_string(),
     }
 }

@@ -132,7 +132,7 @@ fn holder_message(
     let (value, value_bytes) = text_or_bytes(if value.len() <= VALUE_MAX { value } else { &[] });
     let session = view.machine.sessions.get(contender.session);
 
-    let since_grant_ms = lock.granted().map(|granted| view.now().0.saturating_sub(granted.0));
+    let since_grant_ms = lock.granted().map(|granted| view.ms_ago(granted));
     let held_ms = match since_grant_ms {
         // A reader may have joined after the first holder got the lock.
         Some(ms) if contender.is_shared => ms.min(age_ms),
@@ -219,8 +219,7 @@ impl<'a> Details<'a> {
         // The time of creation is from a wall clock, if it is known at all. The session's age is a
         // reliable upper bound.
         let session = machine.sessions.get(contender.session);
-        let session_age =
-            session.map_or(0, |session| view.now().0.saturating_sub(session.attrs.created.0));
+        let session_age = session.map_or(0, |session| view.ms_ago(session.attrs.created));
         let age_ms = created
             .map_or(session_age, |created| view.wall.0.saturating_sub(created.0).min(session_age));
 

@@ -153,7 +153,7 @@ impl Commit<'_> {
                 let first = JobId { revision: revision.0, index };
                 let age_ms = match self.object::<Job>(&first.key(key.namespace())) {
                     Some(job) => self.age_ms_of(job),
-                    None => self.m.stamp.0.saturating_sub(ended_at.0),
+                    None => self.m.ms_ago(ended_at),
                 };
                 return duplicate(first, job_state_name(state as usize), age_ms, new);
             }

@@ -48,7 +48,7 @@ impl Read for v1::JobGetRequest {
         let (id, job) = view.requested_job(self)?;
 
         let message = job_message(view, id, usize::MAX, usize::MAX).map(|message| v1::Job {
-            steps: view.machine.step_messages(&id.key(view.namespace), view.now()),
+            steps: view.machine.step_messages(&id.key(view.namespace), view),
             waits: job.wait_messages(view),
             dropped_values: job.dropped_value_messages(view),
             ..message
@@ -72,9 +72,13 @@ impl QueryContext<'_> {
 }
 
 impl Read for v1::JobListRequest {
-    /// Lists a page of a queue's jobs, by default the ready ones.
+    /// Lists a page of the jobs of one queue or of all, by default the ready ones.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobListReply, RuleError> {
-        check_queue_name("queue", &self.queue)?;
+        if self.all_queues {
+            ensure(self.queue.is_empty(), "all_queues", "set `all_queues` or `queue`, not both")?;
+        } else {
+            check_queue_name("queue", &self.queue)?;
+        }
         let states = match &*self.state {
             "" => READY..READY + 1,
             "all" => 0..JOB_STATES.len(),
@@ -83,11 +87,12 @@ impl Read for v1::JobListRequest {
         let is_short = self.key_contains.len() <= KEY_MAX;
         ensure(is_short, "key_contains", "a key can have at most 512 bytes")?;
         let max = page_limit(self.limit)?;
-        let after = after_job(&self.after)?;
 
-        let number = view.get::<Queue>("queue", &self.queue)?.number;
-        let queued = view.machine.objects.indexes.jobs.of_queue(number);
-        let ids = queued.into_iter().flat_map(|queued| queued.of_states(states.clone(), after));
+        let ids_of = |queue: &Queue, after: Option<JobId>| {
+            let queued = view.machine.objects.indexes.jobs.of_queue(queue.number);
+            let states = states.clone();
+            queued.into_iter().flat_map(move |queued| queued.of_states(states.clone(), after))
+        };
 
         let payload_max = if self.brief { 0 } else { LISTED_PAYLOAD_MAX };
         let attempts_max = if self.brief { 1 } else { usize::MAX };
@@ -100,7 +105,29 @@ impl Read for v1::JobListRequest {
             job_message(view, id, payload_max, attempts_max)
         };
 
-        let (jobs, next) = page(ids.map(|id| (id.to_string(), listed(id))), max);
+        if !self.all_queues {
+            let after = after_job(&self.after)?;
+            let ids = ids_of(view.get::<Queue>("queue", &self.queue)?, after);
+            let (jobs, next) = page(ids.map(|id| (id.to_string(), listed(id))), max);
+            return Ok(v1::JobListReply { jobs, next, ..Default::default() });
+        }
+
+        // The page token is the id of the last job, if its queue had one, and then that queue.
+        let (last_job, last_queue) = self.after.split_once(' ').unwrap_or((&self.after, ""));
+        let after = after_job(last_job)?;
+        let resumed = view.visible::<Queue>(last_queue.as_bytes(), b"").next();
+        let resumed = resumed.filter(|(key, _)| key.name() == last_queue.as_bytes());
+        let later = view.visible::<Queue>(b"", last_queue.as_bytes()).map(|queue| (queue, None));
+
+        let queues = resumed.map(|queue| (queue, after)).into_iter().chain(later);
+        let items = queues.flat_map(|((key, queue), after)| {
+            // A queue without such jobs also counts as examined.
+            let name = text(key.name());
+            let start = after.is_none().then(|| (format!(" {name}"), None));
+            let jobs = ids_of(queue, after).map(move |id| (format!("{id} {name}"), listed(id)));
+            start.into_iter().chain(jobs)
+        });
+        let (jobs, next) = page(items, max);
         Ok(v1::JobListReply { jobs, next, ..Default::default() })
     }
 }
@@ -165,7 +192,6 @@ pub(in crate::rules) fn job_message(
     attempts_max: usize,
 ) -> Option<v1::Job> {
     let machine = view.machine;
-    let now = view.now().0;
     let job = machine.objects.get::<Job>(&id.key(view.namespace))?;
     let queue = text(machine.objects.indexes.jobs.name(job.queue)?.name());
 
@@ -175,8 +201,8 @@ pub(in crate::rules) fn job_message(
             attempt: past.attempt,
             token: past.token.0,
             worker: past.worker.to_string(),
-            began_ms: now.saturating_sub(past.since.0),
-            ended_ms: now.saturating_sub(past.ended.0),
+            began_ms: view.ms_ago(past.since),
+            ended_ms: view.ms_ago(past.ended),
             how: past.outcome.name().to_owned(),
             error: past.error.to_string(),
         });
@@ -193,7 +219,7 @@ pub(in crate::rules) fn job_message(
         token: job.token.0,
         priority: job.priority(),
         age_ms: machine.age().plus(view.idle_ms).0.saturating_sub(job.enqueued_age.0),
-        since_ms: now.saturating_sub(job.since().0),
+        since_ms: view.ms_ago(job.since()),
         returned: u32::from(job.release_count),
         attempts: past.collect(),
         waiting_for: waiting_for(view, id, job),
@@ -276,7 +302,7 @@ fn add_state_details(message: &mut v1::Job, id: JobId, job: &Job, view: &QueryCo
         | JobState::CleanedUp(end) => {
             if let Some((worker, since)) = &end.delivery {
                 message.worker = worker.to_string();
-                message.run_ms = Some(end.at.0 - since.0);
+                message.run_ms = Some(view.ms_ago(*since).saturating_sub(view.ms_ago(end.at)));
             }
             message.reason = end.reason.to_string();
             message.reason_code = reason_code(&job.state).map(str::to_owned);

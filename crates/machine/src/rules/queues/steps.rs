@@ -23,12 +23,13 @@ use crate::entry::command::{JobId, Receipt, RecordName};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::rules::idempotency::{RETENTION_DEFAULT_MS, RETENTION_MS};
 use crate::rules::queues::finish::fenced;
+use crate::rules::reads::QueryContext;
 use crate::state::Machine;
 use crate::tables::schema::{
     AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord,
     PauseCause, RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepOwner, StepSummary,
 };
-use crate::types::{LogTime, Revision};
+use crate::types::Revision;
 
 /// The retention of a step that belongs to a job: the longest that a record can have.
 pub(super) const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
@@ -186,12 +187,16 @@ impl Machine {
     }
 
     /// The steps of a job as the API shows them.
-    pub(super) fn step_messages(&self, job_key: &ObjectKey, now: LogTime) -> Vec<v1::JobStep> {
+    pub(super) fn step_messages(
+        &self,
+        job_key: &ObjectKey,
+        view: &QueryContext<'_>,
+    ) -> Vec<v1::JobStep> {
         let Some(job) = self.objects.get::<Job>(job_key) else { return Vec::new() };
         let of_record = |name: &RecordName, record: &IdempotencyRecord| v1::JobStep {
             scope: name.scope.to_string(),
             key: name.key.to_string(),
-            ..StepSummary::of(name, record, self).to_message(now)
+            ..StepSummary::of(name, record, self).to_message(view)
         };
 
         // A job has records while it can run, and summaries afterwards.
@@ -213,7 +218,7 @@ impl Machine {
             {
                 steps.push(of_record(&name, &record));
             } else {
-                steps.push(summary.to_message(now));
+                steps.push(summary.to_message(view));
             }
         }
         steps
@@ -280,13 +285,13 @@ impl StepSummary {
         }
     }
 
-    fn to_message(&self, now: LogTime) -> v1::JobStep {
+    fn to_message(&self, view: &QueryContext<'_>) -> v1::JobStep {
         v1::JobStep {
             name: self.name.to_string(),
             state: self.state.to_string(),
             attempts: self.attempts,
-            began_ms: now.0.saturating_sub(self.began.0),
-            ended_ms: self.ended.map(|ended| now.0.saturating_sub(ended.0)),
+            began_ms: view.ms_ago(self.began),
+            ended_ms: self.ended.map(|ended| view.ms_ago(ended)),
             error: (!self.error.is_empty()).then(|| self.error.to_string()),
             ..Default::default()
         }

@@ -381,7 +381,7 @@ impl Job {
             name: value.name.to_string(),
             outcome: if value.is_late { "too-late" } else { "conflict" }.into(),
             value: value.start.to_string(),
-            age_ms: view.now().0.saturating_sub(value.sent.0),
+            age_ms: view.ms_ago(value.sent),
         });
         messages.collect()
     }
@@ -390,7 +390,7 @@ impl Job {
     /// its timer.
     fn wait_message(&self, wait: &JobWait, view: &QueryContext<'_>) -> v1::JobWait {
         let now = view.machine.age().plus(view.idle_ms);
-        let ms_since = |time: LogTime| view.now().0.saturating_sub(time.0);
+        let ms_since = |time: LogTime| view.ms_ago(time);
         let mut message = v1::JobWait { name: wait.name.to_string(), ..Default::default() };
 
         if let Some(timer) = &wait.timer {
@@ -402,8 +402,8 @@ impl Job {
                     message.ended_ms = Some(ms_since(end.at));
                 }
                 _ if timer.is_over(now) => {
-                    // Only the deadline counts the time in which the cluster was down, so it could
-                    // appear to come before the begin.
+                    // The begin lacks the outages of cluster version 1, so the deadline could
+                    // appear to come before it.
                     let since_deadline = now.0.saturating_sub(timer.deadline.0);
                     message.state = timer.final_state().into();
                     message.ended_ms = Some(since_deadline.min(ms_since(timer.began)));

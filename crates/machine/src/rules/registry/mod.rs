@@ -47,8 +47,8 @@ use crate::rules::reasons::remove_url_secrets;
 use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::tables::schema::{
-    CheckDeadline, Drain, Instance, ObjectKey, Service, Stored, instance_name, instance_parts,
-    is_probed, service_key, ttl_of,
+    CheckDeadline, CrashKind, Drain, Instance, ObjectKey, Service, Stored, instance_name,
+    instance_parts, is_probed, service_key, ttl_of,
 };
 use crate::types::*;
 
@@ -131,9 +131,16 @@ impl Rule for v1::ServiceDeregisterRequest {
         let (key, found) =
             commit.find(InstanceRef::new(&self.service, &self.instance, self.token))?;
 
+        let was_critical = found.as_ref().is_some_and(|it| it.checked == Health::Critical);
         let deregistered = found.is_some_and(|instance| instance.has_owner(&self.owner_id));
         if deregistered {
             commit.evict_instance(&key);
+
+            // The process was not dead after all, or an operator has cleaned up after it.
+            let counts = commit.m.objects.indexes.instances.counts(&service_key(&key));
+            if was_critical && counts.iter().all(|count| *count == 0) {
+                commit.forget_crash(CrashKind::Service, key.namespace(), self.service.as_bytes());
+            }
         } else {
             // The drain may be the caller's, and must not outlast it.
             commit.end_own_drain(&key);
@@ -425,7 +432,24 @@ impl Commit<'_> {
         let key = deadline_key.sibling::<Instance>();
         if let Some(instance) = self.object::<Instance>(&key).cloned() {
             self.set_health(&key, instance, Health::Critical, texts::NO_HEARTBEAT);
+            self.instance_died(&key, texts::NO_HEARTBEAT);
         }
+    }
+
+    fn instance_died(&mut self, key: &ObjectKey, reason: &str) {
+        if let Some(dying) = self.dying_instance(key) {
+            self.record_crash(&dying, reason);
+        }
+    }
+
+    /// Removes an instance that was critical and silent for too long. If its probe has never
+    /// passed, nothing has counted its death yet.
+    pub(crate) fn instance_due(&mut self, key: &ObjectKey) {
+        let never_passed = self.object::<Instance>(key).filter(|it| !it.was_up);
+        if let Some(reason) = never_passed.map(|instance| instance.reason.clone()) {
+            self.instance_died(key, &reason);
+        }
+        self.evict_instance(key);
     }
 
     pub(crate) fn session_of_instance_ended(&mut self, key: &ObjectKey) {
@@ -482,12 +506,12 @@ impl Commit<'_> {
             && is_probed(&instance.spec)
             && *health != Health::Draining
         {
-            self.set_health(
-                &key,
-                instance,
-                *health,
-                &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)],
-            );
+            let has_failed = *health == Health::Critical && instance.checked != Health::Critical;
+            let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+            self.set_health(&key, instance, *health, reason);
+            if has_failed {
+                self.instance_died(&key, reason);
+            }
         }
     }
 
@@ -553,6 +577,9 @@ impl Commit<'_> {
         let total: u64 = counts.iter().sum();
         let up = total - counts[Health::Critical as usize];
         let guarded = self.mass_failure(key, &service, up);
+        if self.m.has_process(CrashKind::Service, key) {
+            self.forget_crash(CrashKind::Service, key.namespace(), key.name());
+        }
 
         // An empty service is removed later, but not while it remembers a drained instance.
         let is_empty = total == 0 && service.guard_percent == 0;

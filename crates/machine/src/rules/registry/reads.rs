@@ -114,6 +114,7 @@ impl Instance {
             health: self.health().into(),
             reason: self.reason.to_string(),
             kept_by_guard: kept,
+            drained: (self.drain.is_some() && self.checked == Health::Critical).then_some(true),
             ..(*self.spec).clone()
         }
     }

@@ -561,7 +561,8 @@ impl Machine {
         }
 
         let index = &self.objects.indexes.records;
-        let window = window.min(self.limit(Limit::MemoryBytes) / 4 / RecordSlot::BYTES as u64);
+        let window = window
+            .min(self.limit(Limit::MemoryBytes) / 4 / RecordSlot::bytes_in(self.cluster_version));
         let copied =
             index.archived + ROW_CHANGE_WEIGHT * index.row_changes() - self.uncopied_records(marks);
         let mut excess = copied.checked_sub(window)?.min(DROP_RECORDS);

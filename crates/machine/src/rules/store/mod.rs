@@ -463,7 +463,7 @@ impl Commit<'_> {
             StoredSlot { slot, algorithm: algorithm.into(), namespace }.into_live(m.stamp)
         };
         if let Some((_, file, slot)) = m.objects.indexes.records.find(key) {
-            return with_names(*slot, file.algorithm_of(slot));
+            return with_names(slot, file.algorithm_of(&slot));
         }
 
         let Some(record) = m.objects.get::<IdempotencyRecord>(key) else {
@@ -621,7 +621,7 @@ impl Commit<'_> {
                 add_to_sums(&mut sums, &slot, file.algorithm_of(&slot), 1);
             }
             self.change_sums(key.namespace(), sums);
-            self.set_file(&key, &[], Vec::new());
+            self.set_file(&key, &[], Vec::new(), Vec::new());
         }
     }
 

@@ -12,6 +12,7 @@ mod access;
 mod configs;
 mod consul;
 mod counters;
+mod crashes;
 mod jobs;
 mod lock_events;
 mod queues;
@@ -21,6 +22,7 @@ mod recovery;
 mod registry;
 mod reservations;
 mod schedules;
+mod slots;
 mod zookeeper;
 
 use std::fmt;
@@ -40,6 +42,7 @@ use crate::types::*;
 pub use self::access::*;
 pub use self::configs::*;
 pub use self::counters::*;
+pub(crate) use self::crashes::*;
 pub use self::jobs::*;
 pub use self::lock_events::*;
 pub use self::queues::*;
@@ -49,6 +52,7 @@ pub use self::recovery::*;
 pub use self::registry::*;
 pub use self::reservations::*;
 pub use self::schedules::*;
+pub(crate) use self::slots::*;
 pub use tenure_wire::tenure::v1::Health;
 pub use tenure_wire::tenure::v1::hold::State as HoldState;
 
@@ -171,6 +175,7 @@ kinds! {
     StoreState = b'T', 37, No;
     RowChange = b'W', 38, No;
     StoredSum = b'Z', 39, No;
+    Crash = b'X', 40, No;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {

@@ -6,10 +6,9 @@ use prost::Message;
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::OnUnknown;
 
-use super::{DropRank, INDEXED_BYTES, OBJECT_BYTES, ObjectKey, RECORD_BYTES, Tracked};
+use super::{DropRank, INDEXED_BYTES, OBJECT_BYTES, ObjectKey, RECORD_BYTES, Slots, Tracked};
 use crate::entry::codec;
 use crate::entry::codec::Write as _;
-use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
 use crate::entry::command::JobId;
 use crate::entry::format0::absent;
@@ -226,16 +225,23 @@ coded_struct! {
     /// The index of a file of finished records: see `rules/archive.rs`. Its name is the file's id.
     pub struct RecordFile as "a record file" {
         /// Sorted by name, and never empty.
-        pub(crate) slots: Box<[RecordSlot]>,
+        pub(crate) slots: Slots,
         /// The algorithms of the fingerprints. An empty name stands for no fingerprint.
         pub(crate) algorithms: Vec<Box<str>>,
         /// When expired slots are removed next.
         pub(crate) sweep_at: LogTime,
     }
+    since version 2 {
+        /// Whether the slots count at their packed size. They are packed in any case.
+        pub(crate) counts_as_packed: bool,
+        /// The short hashes of the records' scopes, sorted, so that a list can skip the file. Empty
+        /// if version 1 has written it.
+        pub(crate) scopes: Vec<u16>,
+    }
 }
 
 coded_struct! {
-    /// All that memory has of an archived record: 80 bytes.
+    /// All that memory has of an archived record. [`Slots`] packs it.
     #[derive(Copy)]
     pub(crate) struct RecordSlot as "a slot of a record file" {
         pub(crate) name: NameHash,
@@ -261,35 +267,49 @@ coded_struct! {
 
 impl RecordSlot {
     pub(crate) const SIZE_UNIT: u64 = 16;
-    /// The accounted size of a slot and its entry in the index of names.
-    pub(crate) const BYTES: usize = 80 + 26;
+    /// The accounted size of a slot and its entry in the index of names, in cluster version 1.
+    const BYTES: usize = 80 + 26;
+    /// The same since version 2. It does not depend on the slot's numbers, so that a longer
+    /// retention needs no memory, and is never refused.
+    const PACKED_BYTES: usize = 41 + 14;
+
+    /// The accounted size of a slot in a new file.
+    pub(crate) fn bytes_in(cluster_version: u16) -> u64 {
+        (if cluster_version >= 2 { Self::PACKED_BYTES } else { Self::BYTES }) as u64
+    }
 
     pub(crate) fn disk_bytes(&self) -> u64 {
         u64::from(self.size) * Self::SIZE_UNIT
     }
 }
 
-impl Coded for Box<[RecordSlot]> {
-    fn write(&self, b: &mut Vec<u8>) {
-        b.list(self, |b, slot| slot.write(b));
-    }
-
-    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
-        // Copy them, because the allocator may keep the spare capacity of a shrunk vector.
-        Ok(Vec::<RecordSlot>::read(r, subject)?.as_slice().into())
-    }
-}
-
 impl RecordFile {
-    pub(crate) fn slot(&self, name: &NameHash) -> Option<&RecordSlot> {
-        self.slots.binary_search_by_key(name, |slot| slot.name).ok().map(|at| &self.slots[at])
+    /// The accounted size of the columns of packed slots.
+    const COLUMNS_BYTES: usize = 320;
+
+    pub(crate) fn slot(&self, name: &NameHash) -> Option<RecordSlot> {
+        self.slots.get(name)
+    }
+
+    pub(crate) fn scope_hash(scope: &[u8]) -> u16 {
+        (codec::fold(0, scope) >> 48) as u16
+    }
+
+    /// False only if the file has no record of this scope.
+    pub(crate) fn may_have_scope(&self, scope: &[u8]) -> bool {
+        self.scopes.is_empty() || self.scopes.binary_search(&Self::scope_hash(scope)).is_ok()
     }
 }
 
 impl Tracked for RecordFile {
     fn bytes(&self) -> u64 {
         let algorithms: usize = self.algorithms.iter().map(|name| 32 + name.len()).sum();
-        (RecordSlot::BYTES * self.slots.len() + algorithms) as u64
+        let whole = RecordSlot::BYTES * self.slots.len();
+        let packed = RecordSlot::PACKED_BYTES * self.slots.len() + Self::COLUMNS_BYTES;
+
+        // A file of version 1 must not grow when a change makes it count as packed.
+        let slots = if self.counts_as_packed { packed.min(whole) } else { whole };
+        (slots + algorithms) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
