@@ -1,7 +1,7 @@
 // The Data section: keys and settings with their earlier versions, counters, sequences, pools,
 // znodes, and Consul keys.
 
-import { bulkButton, button, callCommand, command, exportButton, openDialog, shell } from "./dialog.js";
+import { bulkButton, button, callCommand, command, drawResponse, exportButton, shell } from "./dialog.js";
 import { diff } from "./diff.js";
 import {
   ago,
@@ -22,7 +22,8 @@ import {
   table,
   when,
 } from "./dom.js";
-import { filter, hidden, namedList, numberColumn, sortableTable, tab, to } from "./lists.js";
+import { filter, hidden, namedList, numberColumn, sortableTable, tab, to, top } from "./lists.js";
+import { may, mayReadAll, readableRanges } from "./permissions.js";
 import { all, cluster, get, list } from "./server.js";
 
 export const title = "Data";
@@ -36,21 +37,46 @@ const byPrefix =
   ({ prefix, after }) =>
     all(resource, { prefix, after });
 
-/** For each tab: its title, and the function that loads its rows. */
+/**
+ * Lists the keys with a prefix that the user may read, without their values. The member refuses a
+ * range as a whole, so each readable part is listed alone. `more` then begins with that part's number.
+ */
+export async function listKeys({ prefix = "", after = "" }, rowsMax) {
+  const read = (range) => all("kv", { ...range, keys_only: true }, "records", undefined, rowsMax);
+  if (mayReadAll("keys", prefix)) return read({ key: prefix, prefix: true, after });
+
+  const [firstPart, resume] = after ? after.split(" ") : [0, ""];
+  const found = { rows: [], more: "" };
+  for (const [part, [from, to = ""]] of readableRanges("keys", prefix).entries()) {
+    if (part < firstPart) continue;
+
+    const range = { key_bytes: btoa(from), end_bytes: btoa(to), after: part === Number(firstPart) ? resume : "" };
+    const { rows, more } = await read(range);
+    found.rows = found.rows.concat(rows);
+    if (more) return { ...found, more: `${part} ${more}` };
+  }
+  return found;
+}
+
+/** For each tab: its title, the kind of its permission, and the function that loads its rows. */
 const PARTS = {
-  keys: ["Keys", ({ prefix, after }) => all("kv", { key: prefix, prefix: true, keys_only: true, after }, "records")],
-  settings: ["Settings", byPrefix("configs")],
-  counters: ["Counters", byPrefix("counters")],
-  sequences: ["Sequences", byPrefix("sequences")],
-  pools: ["Pools", byPrefix("pools")],
-  nodes: ["Znodes", ({ path, after }) => all("nodes", { path, after })],
-  consul: ["Consul keys", ({ prefix, after }) => all("consul-keys", { prefix, after }, "keys")],
+  keys: ["Keys", "keys", (route) => listKeys(route)],
+  settings: ["Settings", "configs", byPrefix("configs")],
+  counters: ["Counters", "counters", byPrefix("counters")],
+  sequences: ["Sequences", "counters", byPrefix("sequences")],
+  pools: ["Pools", "pools", byPrefix("pools")],
+  nodes: ["Znodes", "nodes", ({ path, after }) => all("nodes", { path, after })],
+  consul: ["Consul keys", "keys", ({ prefix, after }) => all("consul-keys", { prefix, after }, "keys")],
 };
 
 export async function load(route) {
-  const part = Object.hasOwn(PARTS, route.part) ? route.part : "keys";
-  const [, loadRows] = PARTS[part];
-  const [reply, hasConsul] = await Promise.all([loadRows(route), part === "consul" || hasConsulKeys()]);
+  const firstReadable = Object.keys(PARTS).find((name) => may("read", PARTS[name][1]));
+  const part = Object.hasOwn(PARTS, route.part) ? route.part : (firstReadable ?? "keys");
+  const [, , loadRows] = PARTS[part];
+
+  // A denial must not take away the tabs, which lead to what the user may read.
+  const rows = loadRows(route).catch((error) => (error.code === "DENIED" ? error : Promise.reject(error)));
+  const [reply, hasConsul] = await Promise.all([rows, part === "consul" || hasConsulKeys()]);
   return { part, reply, hasConsul };
 }
 
@@ -67,7 +93,7 @@ export function draw({ part, reply, hasConsul }, route) {
   return [
     top(title, part === "nodes" ? filter(route, "Children of", "path") : filter(route, "Names that begin with")),
     h("p", { class: "tabs" }, links),
-    TABLES[part](reply, route),
+    drawResponse(reply, (found) => TABLES[part](found, route)),
   ];
 }
 
@@ -97,6 +123,10 @@ function keyActions(records, selection) {
     }),
   ];
 }
+
+/** The comment of a setting's version, after the mark of a rollback. */
+const comment = ({ comment, copy_of: source }) =>
+  Number(source) ? [h("strong", {}, `Rollback to version ${count(source)}`), comment && `: ${comment}`] : comment;
 
 function poolState(pool) {
   if (Number(pool.waiter_count)) return ["waiting", "has waiters"];
@@ -134,7 +164,7 @@ const TABLES = {
         numberColumn("Version", "version"),
         ["Changed", (config) => config.time_ms !== "0" && ago(now() - config.time_ms), null, "time_ms"],
         ["By", (config) => config.author],
-        ["Comment", (config) => config.comment],
+        ["Comment", comment],
       ],
       empty: [h("p", {}, "No settings yet. Try:"), shell(command("config put", [], ["shop/prices", '{"coffee": 3}']))],
     }),
@@ -240,7 +270,7 @@ const directory = (name) => (name.endsWith("/") ? name : `${name}/`);
 
 /** Lists the first keys under `name/`, with a link to the rest. */
 function drawKeysBelow(name, below) {
-  const records = below.records.filter((record) => record.key !== name).slice(0, BELOW);
+  const records = below.rows.filter((record) => record.key !== name).slice(0, BELOW);
   if (!records.length) return null;
 
   const items = records.map((record) => h("li", { key: record.key ?? record.key_bytes }, keyLink(record)));
@@ -248,7 +278,7 @@ function drawKeysBelow(name, below) {
   return [
     h("h3", {}, `Keys under ${directory(name)}`),
     h("ul", {}, items),
-    Number(below.count) > BELOW ? h("p", {}, h("a", { href }, `All ${count(below.count)}`)) : null,
+    below.rows.length > BELOW ? h("p", {}, h("a", { href }, "All of them")) : null,
   ];
 }
 
@@ -257,7 +287,7 @@ const key = {
   async load({ name }) {
     const [records, below] = await Promise.all([
       versions(name).catch((error) => (error.code === "NOT_FOUND" ? [] : Promise.reject(error))),
-      list("kv", { key: directory(name), prefix: true, keys_only: true, limit: BELOW + 1 }),
+      listKeys({ prefix: directory(name) }, BELOW + 1),
     ]);
     return { name, records, below };
   },
@@ -277,13 +307,14 @@ const key = {
       h(
         "div",
         { class: "buttons" },
-        h("button", { type: "button", onclick: () => openDialog(editDialog(record)) }, "Edit"),
+        button("Edit", { name, call: "kv:put", confirmLabel: "Save", dialog: () => editDialog(record) }),
         button("Delete", {
           title: `Delete ${name}?`,
           confirmLabel: "Delete",
           harmful: true,
           closesDetails: true,
           description: `The key is deleted only if it is still at version ${record.version}.`,
+          name,
           call: "kv:delete",
           message: () => ({ key: name, expect: { mod_revision: record.mod_revision } }),
           shell: command("del", ["--if-revision", record.mod_revision], [name]),
@@ -424,30 +455,26 @@ const text = (version) => version.content ?? version.content_bytes;
 const config = {
   title: "Setting",
   async load({ name, tab }) {
-    const [current, history] = await Promise.all([
-      get("configs", { key: name }),
-      list("configs:history", { key: name }),
-    ]);
+    const history = await list("configs:history", { key: name });
+    const kept = new Set(history.versions.map(({ version }) => version));
+    const read = (version) => (kept.has(version) ? get("configs", { key: name, version }) : null);
 
-    // Read the selected version, and the previous one to show what changed.
-    const number = tab ?? current.version?.version;
-    const read = (version) => (Number(version) ? get("configs", { key: name, version }) : null);
-    const chosen = await read(number);
-    const before = chosen && Number(number) > 1 ? await read(String(BigInt(number) - 1n)).catch(() => null) : null;
-    return { current, history, chosen: chosen?.version, before: before?.version };
+    // A deleted setting begins with its last content, which is what a user wants back.
+    const number = tab ?? [history.current_version, history.versions[0]?.previous].find((one) => kept.has(one));
+    const reply = await read(number);
+    const before = await read(reply?.version.previous);
+    return { history, rollout: reply?.rollout, chosen: reply?.version, before: before?.version };
   },
-  draw({ current, history, chosen, before }, route) {
+  draw({ history, rollout, chosen, before }, route) {
     const key = route.name;
-    const currentVersion = current.version?.version ?? "0";
-    const candidate = history.candidate_version;
-    const { rollout } = current;
+    const { current_version: currentVersion, candidate_version: candidate } = history;
     const share = rollout ? ` to ${rollout.share / 100} % of the instances` : "";
 
     return [
       h(
         "p",
         { class: "lead" },
-        `Version ${count(currentVersion)} is current.`,
+        Number(currentVersion) ? `Version ${count(currentVersion)} is current.` : "This setting was deleted.",
         Number(candidate) ? ` Version ${count(candidate)} is being rolled out${share}.` : "",
       ),
       Number(candidate) ? rolloutButtons(key, candidate, rollout) : null,
@@ -455,10 +482,15 @@ const config = {
       h("h3", {}, "Versions"),
       versionTable(history, currentVersion, chosen, route),
 
-      chosen && [
-        h("h3", {}, `Version ${count(chosen.version)}`),
+      chosen && h("h3", {}, `Version ${count(chosen.version)}`),
+      chosen?.deleted &&
+        h("p", {}, "This version marks the deletion. To bring the setting back, roll back to another."),
+      chosen?.deleted === false && [
         secret(chosen.content, chosen.content_bytes, "content"),
-        before && collapsible(`changed ${chosen.version}`, "Show changes", () => diff(text(before), text(chosen))),
+        before &&
+          collapsible(`changed ${chosen.version}`, `Show changes from version ${count(before.version)}`, () =>
+            diff(text(before), text(chosen)),
+          ),
         chosen.version !== currentVersion && rollbackButton(key, chosen.version, currentVersion),
       ],
       shell(command("config history", [], [key])),
@@ -484,7 +516,7 @@ function versionTable(history, currentVersion, chosen, route) {
       ["Version", versionLink],
       ["State", versionState],
       ["By", (version) => version.author],
-      ["Comment", (version) => version.comment],
+      ["Comment", comment],
       ["When", (version) => Number(version.time_ms) > 0 && when(version.time_ms)],
     ],
     empty: "No versions.",
@@ -492,7 +524,7 @@ function versionTable(history, currentVersion, chosen, route) {
 }
 
 const configButton = (text, key, options) =>
-  button(text, { title: `${text}: ${key}?`, confirmLabel: text, ...options });
+  button(text, { title: `${text}: ${key}?`, confirmLabel: text, name: key, ...options });
 
 function rolloutButtons(key, version, rollout) {
   // Suggest twice the current share, which is in hundredths of a percent.
@@ -502,7 +534,7 @@ function rolloutButtons(key, version, rollout) {
     { class: "buttons" },
     configButton("Expand rollout", key, {
       description: "These instances get it immediately.",
-      fields: { percent: { label: "Percentage of instances", type: "number", step: "any", value } },
+      fields: { percent: { label: "Percentage of instances", type: "number", step: "any", min: 0, max: 100, value } },
       call: "configs:stage",
       message: ({ percent }) => ({
         key,
@@ -549,6 +581,7 @@ const counter = {
       confirmLabel: "Set value",
       description: `The value is set only if it is still ${counter.value}.`,
       fields: { value: { label: "Value", type: "number", value: counter.value } },
+      name: counter.name,
       call: "counters:set",
       message: ({ value }) => ({ name: counter.name, value, expect: { revision: counter.revision } }),
     }),
@@ -582,7 +615,8 @@ const pool = {
         button("Add units", {
           title: `Add units to ${name}?`,
           confirmLabel: "Add",
-          fields: { quantity: { label: "Number of units", type: "number", value: 1 } },
+          fields: { quantity: { label: "Number of units", type: "number", min: 1, value: 1 } },
+          name,
           call: "pools:restock",
           message: ({ quantity }) => ({ name, quantity }),
         }),
@@ -611,6 +645,7 @@ const pool = {
                 confirmLabel: "Cancel hold",
                 harmful: true,
                 description: "Its units become available immediately.",
+                name,
                 call: "reservations:cancel",
                 message: () => ({ pool: name, id: hold.id, token: hold.token }),
               }),

@@ -1,8 +1,8 @@
 // Confirmation dialogs for changes. Each dialog also shows the equivalent command line.
 
-import { address, copyButton, count, h, patch, drawName } from "./dom.js";
+import { address, copyButton, count, drawName, h, patch, withCode } from "./dom.js";
 import { KINDS, flags, may } from "./permissions.js";
-import { ApiError, batch, change, cluster, preferredEndpoint, isRead, namespace } from "./server.js";
+import { ApiError, batch, change, cluster, isRead, namespace, preferredEndpoint, replays } from "./server.js";
 
 /** Characters that a terminal may execute when they are pasted, or does not display faithfully. */
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
@@ -49,7 +49,7 @@ export function drawError(error) {
     "div",
     { class: "refusal", role: "alert" },
     h("strong", {}, error.title, ": "),
-    withPeriod(error.message),
+    withCode(withPeriod(error.message)),
     " ",
     error.consequence,
     error.retryable && wait ? ` Try again in ${Math.ceil(wait / 1_000)} s.` : "",
@@ -71,11 +71,15 @@ export const label = () => cluster.status?.label || (location.host + location.pa
 
 export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label());
 
+const OLD_REPLY =
+  "Nothing was done now, because your earlier request had gone through. Only its response was lost. " +
+  "To do this a second time, use the button again.";
+
 /**
  * Opens a dialog that makes a change when the user confirms it.
  *
  * - `filter` describes how the affected rows were selected.
- * - `fields` are inputs: `{ name: { label, value, type, hint } }`.
+ * - `fields` are inputs: `{ name: { label, value, type, hint, min, max } }`.
  * - `call` and `message` are sent. `message` depends on the fields.
  * - `shell` is the command that does the same, or a function of the fields. The default is
  *   `tenure call`.
@@ -87,7 +91,7 @@ export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label()
  * - `precondition` throws if the object has changed since the dialog was opened, in cases that the
  *   member would accept.
  */
-export function openDialog({
+function openDialog({
   title,
   filter,
   description,
@@ -132,6 +136,7 @@ export function openDialog({
   // After an unknown outcome, skip the precondition: it could mistake our own change for a
   // conflict.
   let isUnknown = false;
+  let hasBeenUnknown = false;
 
   /** Shows the response, even if the user has closed the dialog before it arrived. */
   const showOutput = (...parts) => {
@@ -148,9 +153,12 @@ export function openDialog({
 
     try {
       if (!isUnknown) await precondition?.();
+      const replaysBefore = replays;
       const reply = await send(values(), report);
 
-      const result = done?.(reply);
+      // The user may have meant a second change, long after the response to the first was lost.
+      const isOld = replays > replaysBefore && !hasBeenUnknown;
+      const result = isOld ? [OLD_REPLY, " ", done?.(reply)] : done?.(reply);
       if (!result) dialog.close();
       // Close the details only if the user has not navigated elsewhere during the call.
       if (closesDetails && location.hash === initialHash) location.hash = address();
@@ -164,6 +172,7 @@ export function openDialog({
       redraw();
       // While the outcome is unknown, only the same change can be sent again.
       isUnknown = error.outcome === "unknown";
+      hasBeenUnknown ||= isUnknown;
       for (const { control } of Object.values(inputs)) control.disabled = isUnknown;
     }
 
@@ -224,21 +233,31 @@ export function openDialog({
 /** Creates the control for one field of a dialog, and the labelled row that contains it. */
 function input(
   name,
-  { label, value = "", type = "text", step, pattern, hint, choices, required = true, autocomplete = "off" },
+  { label, value = "", type = "text", step, min, max, pattern, hint, choices, required = true, autocomplete = "off" },
 ) {
   const id = `field-${name}`;
   let control;
   if (choices) {
     control = h(
       "select",
-      { id },
+      { id, required },
       choices.map(([of, text]) => h("option", { value: of, selected: of === value }, text)),
     );
   } else if (type === "lines") {
     control = h("textarea", { id, rows: 8, spellcheck: "false" }, value);
   } else {
     const isRequired = required && type !== "checkbox";
-    control = h("input", { id, type, step, pattern, required: isRequired, autocomplete, autocapitalize: "none" });
+    control = h("input", {
+      id,
+      type,
+      step,
+      min,
+      max,
+      pattern,
+      required: isRequired,
+      autocomplete,
+      autocapitalize: "none",
+    });
   }
 
   if (type === "checkbox") control.checked = Boolean(value);
@@ -262,8 +281,6 @@ const CHANGED = {
   jobs: "queues",
   kv: "keys",
   reservations: "pools",
-  // No permission is needed, because users may end their own sessions.
-  sessions: undefined,
 };
 /** Calls that need `manage`: they override other users or change rules. */
 const MANAGED = [
@@ -271,27 +288,29 @@ const MANAGED = [
   "idempotency:reconcile",
   "idempotency:delete",
   "queues:purge",
+  "queues:redrive",
+  "sessions:end",
   "queues:configure",
   "members:move-leader",
 ];
 
-/**
- * The permission that a call needs, such as `manage locks`, if the user lacks it for every name.
- */
-function missingPermission(call) {
-  const kind = CHANGED[call.split(":")[0]];
+/** The permission that a call needs for a name, such as `manage locks`, if the user lacks it. */
+function missingPermission(call, name, kind = CHANGED[call.split(":")[0]]) {
   const verb = MANAGED.includes(call) ? "manage" : "write";
-  return kind && !isRead(call) && !may(verb, kind) ? `${verb} ${kind}` : null;
+  return kind && !isRead(call) && !may(verb, kind, name) ? `${verb} ${kind}` : null;
 }
 
 /**
  * A button that opens a dialog. Its key depends on the action, so a redraw cannot swap the action
- * in the middle of a click. If the user lacks the permission, the button explains which one is
- * missing. If `isReady` returns false for the button, the click is ignored. `isPermitted` says that
- * another permission covers the call.
+ * in the middle of a click. If `isReady` returns false for the button, the click is ignored.
+ * `dialog` makes the options at each click, for a dialog that has a state.
+ *
+ * If the user lacks the permission for the object's `name`, the button explains which one is
+ * missing. `kind` is the kind of that permission, if the call does not imply it. `isPermitted` says
+ * that another permission covers the call.
  */
-export function button(text, { isReady = () => true, isPermitted, ...options }) {
-  const permission = !isPermitted && missingPermission(options.call);
+export function button(text, { isReady = () => true, name, kind, isPermitted, dialog, ...options }) {
+  const permission = !isPermitted && missingPermission(options.call, name, kind);
   return h(
     "button",
     {
@@ -302,7 +321,7 @@ export function button(text, { isReady = () => true, isPermitted, ...options }) 
       title: permission ? `Your roles do not let you ${permission}` : null,
       onclick({ currentTarget }) {
         if (permission) explain(text, permission);
-        else if (isReady(currentTarget)) openDialog(options);
+        else if (isReady(currentTarget)) openDialog(dialog?.() ?? options);
       },
     },
     text,
@@ -320,11 +339,16 @@ const CALLS_MAX = 100;
  * - `message` receives the fields and one row. With `byIds` it receives a part of the rows, and
  *   the reply has a `count`.
  * - `past` is the verb for a finished row, and `skipped` explains why the member skipped rows.
+ * - `changes` returns how many rows a reply has changed, if it has no `count` or `deleted`.
  * - `precondition` receives a part of the rows, and returns the rows to skip.
  * - `done` receives all replies.
  * - `filter` and `isReady` come from the list: see `sortableTable`.
  */
-export function bulkButton(text, rows, { call, message, byIds, past, skipped, precondition, done, ...options }) {
+export function bulkButton(
+  text,
+  rows,
+  { call, message, byIds, past, skipped, changes = () => 1, precondition, done, ...options },
+) {
   const size = byIds ? IDS_MAX : CALLS_MAX;
   const messages = (values, part) => (byIds ? [message(values, part)] : part.map((row) => message(values, row)));
 
@@ -367,7 +391,7 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
       else if (!byIds || at === 0) {
         replies.push(response);
         // Count the rows that really changed: a delete also succeeds if the object did not exist.
-        changed += Number(response.count ?? response.deleted ?? 1);
+        changed += Number(response.count ?? response.deleted ?? changes(response));
       }
     }
     return retries;
@@ -414,12 +438,12 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
         ? h(
             "p",
             { class: "refusal", role: "alert" },
-            `${withPeriod(error.message)} ${summary()} It is safe to try again.`,
+            withCode(`${withPeriod(error.message)} ${summary()} It is safe to try again.`),
           )
         : null,
     done() {
       const more = done?.(replies);
-      return changed < rows.length ? [summary(), " ", more] : more;
+      return changed < rows.length ? [withCode(summary()), " ", more] : more;
     },
   });
 }

@@ -175,13 +175,16 @@ export function showExact() {
   document.querySelectorAll("time").forEach(update);
 }
 
+/** The API stores "forever" as a hundred years, which then count down. */
+const FOREVER = 50 * 365 * 86_400_000;
+
 /**
  * Self-updating times: how long ago something happened, how long it has lasted, and how much time
  * remains.
  */
 export const ago = (ms) => clock(now() - Number(ms), "ago");
 export const since = (ms) => clock(now() - Number(ms), "for");
-export const left = (ms) => clock(now() + Number(ms), "left");
+export const left = (ms) => (ms > FOREVER ? "forever" : clock(now() + Number(ms), "left"));
 /** All times on the page use the 24-hour clock, like the logs that people compare them with. */
 export const TIME_OF_DAY = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
 /** A past moment, in milliseconds since 1970: its time of day, and how long ago it was. */
@@ -369,6 +372,15 @@ export function collapsible(key, summary, make) {
     if (target.open && target.children.length === 1) target.append(make());
   };
   return h("details", { key, "data-keep": true, ontoggle: fill }, h("summary", {}, summary));
+}
+
+const PREVIEW_LENGTH = 120;
+
+/** Shows the start of a payload or result, and the rest after a click. */
+export function preview(text, bytes, label) {
+  const isCut = text?.length > PREVIEW_LENGTH;
+  if (!text) return bytes && secret(text, bytes, label);
+  return [h("code", {}, text.slice(0, PREVIEW_LENGTH), isCut && "…"), isCut && secret(text, bytes, label)];
 }
 
 /** A value that may be secret, so it is only shown after a click. */

@@ -7,8 +7,8 @@
 import { count, drawName, h, link, sentence, size, table, when, withCode } from "./dom.js";
 import { choice, filter, hidden, top } from "./lists.js";
 import { describeEvent, holder } from "./locks.js";
-import { isRoot, readPermissions, mayReadAll } from "./permissions.js";
-import { all, changes, cluster } from "./server.js";
+import { isRoot, mayReadAll, readPermissions } from "./permissions.js";
+import { all, changes, cluster, isUp } from "./server.js";
 import { NOT_CHECKED, hostAndPort } from "./services.js";
 
 export const title = "Events";
@@ -79,6 +79,8 @@ export async function load({ of = "", prefix = "", actor = "" }) {
   await Promise.all(reads);
 
   const rows = Object.values(sources).flatMap((source) => source.rows);
+  if (!actor && ["", "member"].includes(of)) rows.push(...memberRows.filter((row) => row.name.startsWith(prefix)));
+
   const sessionEnds = [...rows, ...sessions.rows].filter((row) => row.isSessionEnd);
   return {
     sessionEnds: new Set(sessionEnds.map((row) => row.revision)),
@@ -201,6 +203,30 @@ function changeRow(event, before) {
 const sessionMetadata = (facts) =>
   Object.fromEntries(["host", "command", "pid", "user"].map((name) => [name, facts[`metadata.${name}`]]));
 
+// ---- Members ----
+
+/** The log has no events of members, so these come from the status, while the page is open. */
+let memberRows = [];
+
+addEventListener("status", () => {
+  if (!cluster.live) return;
+
+  const { members, unix_ms: statusTime } = cluster.status;
+  for (const member of members.filter((one) => one.started)) {
+    const { name, last_contact_ms: silentMs } = member;
+    const wasDown = memberRows.find((row) => row.name === name)?.isDown ?? false;
+    const isDown = !isUp(member);
+    if (isDown === wasDown) continue;
+
+    // A member that was already down when this one started has no time of its last contact.
+    const at = isDown ? silentMs && statusTime - silentMs : Number(statusTime);
+    const [tone, text] = isDown ? ["wrong", " went down, or cannot be reached."] : ["done", " is up again."];
+    const describe = () => [tone, ["The member ", h("strong", {}, name), text]];
+    const row = { key: `member ${name} ${statusTime}`, at: at || 0, revision: 0, index: 0, name, isDown, describe };
+    memberRows = [row, ...memberRows].slice(0, ROWS_MAX);
+  }
+});
+
 // ---- Sentences: each function returns a colour and a text ----
 
 function describeLockEvent(name, event) {
@@ -258,8 +284,14 @@ function describeSetting({ name, facts, before, isDeleted }) {
   if (isDeleted || (before?.version && !facts.version)) return ["over", [setting, " was deleted."]];
 
   if (facts.version && facts.version !== before?.version) {
-    const author = facts.author && `, published by ${facts.author}`;
     const comment = facts.comment && ` (${facts.comment})`;
+    if (facts.copy_of) {
+      const by = facts.author && ` by ${facts.author}`;
+      const versions = `to version ${count(facts.copy_of)}${by}, as version ${count(facts.version)}`;
+      return ["held", [setting, ` was rolled back ${versions}${comment}.`]];
+    }
+
+    const author = facts.author && `, published by ${facts.author}`;
     return ["held", [setting, ` is now at version ${count(facts.version)}${author}${comment}.`]];
   }
   if (Number(facts.newest) > Number(before?.newest))
@@ -297,6 +329,7 @@ export function draw({ rows, sessionEnds, missed }, route) {
   const { of = "", prefix = "", actor } = route;
   const kinds = { "": "everything" };
   for (const kind in KINDS) kinds[kind] = KINDS[kind].title;
+  kinds.member = "members";
 
   return [
     top(
@@ -307,6 +340,7 @@ export function draw({ rows, sessionEnds, missed }, route) {
     ),
     isRoot() ? null : note("Only changes that you have permission to see are shown."),
     actor ? note("Only locks, sessions and settings record who made a change. The audit log has all changes.") : null,
+    of === "member" ? note("A member that has returned is only listed if this page saw it go down.") : null,
     missed ? note("There are too many changes to show. Use a filter to narrow them down.") : null,
 
     table({

@@ -1,5 +1,6 @@
 // A job: its states, its details with their steps and attempts, and its buttons.
 
+import { decisions } from "./decisions.js";
 import { REASON, button, command, shell } from "./dialog.js";
 import {
   ago,
@@ -11,7 +12,7 @@ import {
   left,
   link,
   plural,
-  secret,
+  preview,
   size,
   span,
   state,
@@ -19,8 +20,8 @@ import {
   valueSize,
 } from "./dom.js";
 import { compressedLanes } from "./lanes.js";
-import { decisions, lead, recordName, recordState, unknownReason } from "./records.js";
-import { change, get } from "./server.js";
+import { effectKey, lead, recordName, recordState, unknownReason } from "./records.js";
+import { batch, change, get } from "./server.js";
 
 const JOB_TONES = {
   ready: "waiting",
@@ -71,10 +72,12 @@ export const retryNow = (queue, id) =>
     title: `Retry ${id ? `job ${id}` : `the failed jobs of ${queue}`} now?`,
     confirmLabel: "Retry now",
     description: "Fix the cause first, because this uses an attempt. A paused queue stays paused.",
+    name: queue,
     call: "queues:redrive",
     shell: command(id ? "job retry" : "queue retry", [], [id ?? queue]),
     send: (_, report) => redrive({ queue, ids: id && [id], backoff: true }, report),
-    done: (total) => `${plural(total, "job")} will be retried.`,
+    done: (total) =>
+      total ? `${plural(total, "job")} will be retried.` : "Nothing was changed: no job waits for a retry any more.",
   });
 
 export const continueStopped = (queue, id) =>
@@ -83,10 +86,12 @@ export const continueStopped = (queue, id) =>
     confirmLabel: "Continue",
     harmful: true,
     description: "The new steps run. If a step was renamed, it runs again: restore its name instead.",
+    name: queue,
     call: "queues:redrive",
     shell: command(id ? "job continue" : "queue continue", [], [id ?? queue]),
     send: (_, report) => redrive({ queue, ids: id && [id], steps_changed: true }, report),
-    done: (total) => `${plural(total, "job")} will continue.`,
+    done: (total) =>
+      total ? `${plural(total, "job")} will continue.` : "Nothing was changed: no job is stopped any more.",
   });
 
 async function redrive(message, report) {
@@ -108,24 +113,16 @@ export function payloadStart({ payload_start: start, payload_size: bytes }) {
 /** The error of the last attempt, and the reason why the job ended. */
 export const errors = (job) => [!hasSucceededLate(job) && job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 
-/** Explains why a retry left jobs dead. Null if it left none. */
+/** Explains why a retry has had no effect. Null if it has had one. */
 function retried({ count: retried, skipped, key_holder: holder, with_cleanup: final }) {
   if (final) return "The job is final, because it has a cleanup by now.";
-  if (!Number(skipped)) return null;
+  if (Number(retried)) return null;
+  if (!Number(skipped)) return "Nothing was retried: the job is no longer dead, or has been deleted.";
   return [
-    `${plural(retried, "job")} will be retried. ${plural(skipped, "job")} stayed dead: `,
-    holder ? ["a newer job has the same key: ", link("job", holder)] : "a newer job has the same key",
+    "The job stayed dead: ",
+    holder ? ["a newer job has the same key: ", link("job", holder)] : "its queue is full",
     ".",
   ];
-}
-
-const PREVIEW_LENGTH = 120;
-
-/** Shows the start of a payload or result, and the rest after a click. */
-function preview(text, bytes, label) {
-  const isCut = text?.length > PREVIEW_LENGTH;
-  if (!text) return bytes && secret(text, bytes, label);
-  return [h("code", {}, text.slice(0, PREVIEW_LENGTH), isCut && "…"), isCut && secret(text, bytes, label)];
 }
 
 const ATTEMPT_TONES = { ...JOB_TONES, running: "held", released: "plain", suspended: "plain", succeeded: "done" };
@@ -209,18 +206,19 @@ const runNowButton = (job) =>
     title: `Run job ${jobTitle(job)} now?`,
     confirmLabel: "Run now",
     description: "This ends its pause. A paused queue stays paused.",
+    name: job.queue,
     call: "jobs:run-now",
     message: () => ({ id: job.id }),
     shell: command("job run-now", [], [job.id]),
     done: (reply) => !reply.woken && ["Nothing has changed. The job is ", jobState(reply.state), "."],
   });
 
-const undecidedStep = (record) =>
+const undecidedStep = (record, job) =>
   h(
     "section",
     { key: record.key },
     h("p", {}, "The outcome of the step ", h("strong", {}, record.step?.name), ` is unknown: ${unknownReason(record)}`),
-    decisions(record),
+    decisions(record, { needsRetry: job.state === "dead" && !job.cleanup }),
   );
 
 const retryButton = (job) =>
@@ -228,6 +226,7 @@ const retryButton = (job) =>
     title: `Retry job ${jobTitle(job)}?`,
     confirmLabel: "Retry",
     description: job.unread.length > 0 && "It may then finish without its unread values.",
+    name: job.queue,
     call: "queues:redrive",
     message: () => ({ queue: job.queue, ids: [job.id] }),
     shell: command("queue redrive", [], [job.queue, job.id]),
@@ -264,9 +263,46 @@ function cancelButton(job, cleanupQueue) {
     harmful: true,
     description: cancelEffect(job, cleanupQueue),
     fields,
+    name: job.queue,
     call: "queues:cancel",
     message: ({ reason, force }) => ({ id: job.id, reason, force: Boolean(force) }),
+    done({ state }) {
+      if (state === "leased") return "Its worker is asked to stop. The job is still running, and may yet finish.";
+      return state !== "cancelled" && ["Nothing was cancelled, because the job is already ", jobState(state), "."];
+    },
   });
+}
+
+const RESULTS_MAX = 100;
+/** The results that were read for the steps of the open job. A result changes only with its state. */
+let stepResults = new Map();
+
+const resultKey = ({ scope, key, state, attempts }) => JSON.stringify([scope, key, state, attempts]);
+
+/** Sets the `result` of each completed step, as far as the user may read it. */
+async function addResults(steps) {
+  const completed = steps.filter((step) => step.key && step.state === "completed").slice(-RESULTS_MAX);
+  const results = new Map(completed.map((step) => [resultKey(step), stepResults.get(resultKey(step))]));
+
+  const unread = completed.filter((step) => !results.get(resultKey(step)));
+  const names = unread.map(({ scope, key }) => ({ scope, key }));
+  const replies = unread.length ? await batch("idempotency:get", names).catch(() => []) : [];
+  unread.forEach((step, at) => results.set(resultKey(step), replies[at]?.record?.result));
+
+  for (const step of completed) step.result = results.get(resultKey(step));
+  stepResults = results;
+}
+
+function stepResult({ result, error }) {
+  if (error) return h("pre", {}, error);
+  return result && (result.not_retained ? "not stored" : preview(result.body, result.body_bytes, "result"));
+}
+
+/** The error of a job's last attempt, unless the job has recovered from it. */
+function lastError(job) {
+  const last = job.attempts.at(-1);
+  const hasRecovered = job.state === "done" || hasSucceededLate(job) || ["released", "suspended"].includes(last?.how);
+  return !hasRecovered && last?.error;
 }
 
 export const job = {
@@ -283,7 +319,7 @@ export const job = {
     // A decision names the attempt of its step, which only the record has.
     const isUndecided = (step) => step?.key && step.state === "needs-reconcile";
     const read = ({ scope, key }) => get("idempotency", { scope, key }).catch(() => ({}));
-    const replies = await Promise.all(steps.filter(isUndecided).map(read));
+    const [replies] = await Promise.all([Promise.all(steps.filter(isUndecided).map(read)), addResults(job.steps)]);
     const undecided = replies.map((reply) => reply.record).filter(isUndecided);
     return { job, undecided, cleanupQueue: queue?.settings.cleanup };
   },
@@ -296,6 +332,7 @@ export const job = {
 
     return [
       lead({ ...job, state: listedState(job) }, "queue", isOpen),
+      lastError(job) && h("pre", { key: "error", class: "failure", tabindex: 0 }, lastError(job)),
       facts([
         ["Key", job.key && h("strong", {}, job.key)],
         ["Cleanup", cleanupState(job)],
@@ -305,7 +342,7 @@ export const job = {
         ["Dropped values", job.dropped_values.length ? job.dropped_values.map(droppedValue) : ""],
         ["Payload", preview(job.payload, job.payload_bytes, "payload") || payloadStart(job)],
         ["Result", preview(job.result, job.result_bytes, "result")],
-        ["Reason", job.reason],
+        ["Reason", job.reason !== lastError(job) && job.reason],
         ["Progress", job.progress],
         ["Schedule", schedule && link("schedule", schedule)],
         ["Tick", tick && exactTime(tick)],
@@ -324,7 +361,7 @@ export const job = {
         ["scheduled", "snoozed", "sleeping"].includes(job.state) && runNowButton(job),
         (isOpen || canCancelDead(job, cleanupQueue)) && cancelButton(job, cleanupQueue),
       ),
-      undecided.map(undecidedStep),
+      undecided.map((record) => undecidedStep(record, job)),
 
       attempts.length ? timeline(attempts, steps) : null,
       steps.length
@@ -337,7 +374,8 @@ export const job = {
               key: (step) => step.name,
               columns: [
                 ["Step", (step) => [step.key ? link("once", recordName(step), step.name) : step.name, sentValue(step)]],
-                ["State", (step) => [state(...stepState(step)), step.error && h("pre", {}, step.error)]],
+                ["State", (step) => state(...stepState(step))],
+                ["Result", stepResult],
                 ["Attempts", (step) => step.attempts],
                 ["Time", stepTime],
               ],

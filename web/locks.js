@@ -8,6 +8,7 @@
 // only the end of the holder's session frees them. Any of them may be an election, so their waiters
 // are treated like standbys.
 
+import { crashList, listCrashes } from "./crashes.js";
 import { REASON, button, command, drawResponse, shell } from "./dialog.js";
 import {
   copyButton,
@@ -26,6 +27,7 @@ import {
   sentence,
   since,
   size,
+  span,
   state,
   table,
   valueSize,
@@ -33,7 +35,7 @@ import {
   when,
 } from "./dom.js";
 import { lanes } from "./lanes.js";
-import { filter, lease, namedList, numberColumn, to } from "./lists.js";
+import { filter, lease, namedList, numberColumn, to, top } from "./lists.js";
 import { mayReadAll } from "./permissions.js";
 import { all, get, list, readLists } from "./server.js";
 
@@ -65,6 +67,7 @@ const waiterCount = (lock) => (lock.protocol === "CONSUL" ? NaN : Number(lock.wa
 const GRAPH_MAX = 40;
 
 export async function load({ prefix = "", after = "" }) {
+  const crashes = listCrashes("election", (name) => name.startsWith(prefix));
   const { locks, waited } = await readLists({
     locks: all("locks", { prefix, after }),
     // A separate query, so that contended locks are found even if the main list is truncated.
@@ -80,7 +83,7 @@ export async function load({ prefix = "", after = "" }) {
   const details = await Promise.all(
     longest.map((lock) => get("locks", { name: lock.name, events_limit: 1 }).catch(() => null)),
   );
-  return { locks, waits: details.filter(Boolean).map((reply) => reply.lock) };
+  return { locks, waits: details.filter(Boolean).map((reply) => reply.lock), crashes: await crashes };
 }
 
 /** Clients build the owner id of a lock from the host, the process id and a random suffix. */
@@ -167,11 +170,14 @@ export function published(owner) {
 
 const protocolTitle = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].title;
 
-/** The holder of an election. During a lock delay, the former leader is still listed. */
-export const leaderOf = (lock) => lock.holders.find((one) => one.depth);
+/** A hold that has ended is still listed while it keeps its lock from others. */
+const isDelay = (lock, hold) => isNative(lock) && !hold.depth;
+const liveHolders = (lock) => lock.holders.filter((hold) => !isDelay(lock, hold));
+export const firstHolder = (lock) => liveHolders(lock)[0];
 
 function lockState(lock) {
-  if (lock.election) return leaderOf(lock) ? ["held", "election"] : ["waiting", "no leader"];
+  if (lock.election) return firstHolder(lock) ? ["held", "election"] : ["waiting", "no leader"];
+  if (lock.holders.length && !firstHolder(lock)) return ["waiting", "in its delay"];
   if (!Number(lock.waiter_count)) return ["held", "held"];
   return [isBlocking(lock) ? "waiting" : "held", "has waiters"];
 }
@@ -182,14 +188,24 @@ export function nextLeader({ holders: [former] }) {
   return ms ? ["A standby can take over ", moment(now() + ms), "."] : null;
 }
 
-export function draw({ locks, waits }, route) {
-  const first = (lock) => lock.holders[0];
+/** When a hold that has ended lets others have its lock. */
+const delayEnd = (hold) => moment(now() + Number(hold.delay_remaining_ms));
+
+function heldBy(lock) {
+  const first = firstHolder(lock);
+  if (!first) return lock.holders[0] && h("small", {}, "no one; free ", delayEnd(lock.holders[0]));
+  return [holder(first, lock), Number(lock.holder_count) > 1 && ` and ${count(lock.holder_count - 1)} more`];
+}
+
+export function draw({ locks, waits, crashes }, route) {
+  const first = firstHolder;
   const age = (lock) => Number(first(lock)?.held_ms ?? 0);
   const [, drawWaiters] = numberColumn("Waiting", "waiter_count");
   const seesOthers = ["keys", "nodes"].every((kind) => mayReadAll(kind, route.prefix));
 
   return [
     top(title, filter(route, "Names that begin with")),
+    crashList(crashes),
     drawResponse(locks, (found) => [
       namedList("locks", route, {
         id: "locks",
@@ -202,13 +218,7 @@ export function draw({ locks, waits }, route) {
         columns: [
           ["Lock", lockLink],
           ...(found.rows.every(isNative) ? [] : [["Protocol", protocolTitle, null, protocolTitle]]),
-          [
-            "Held by",
-            (lock) => [
-              first(lock) ? holder(first(lock), lock) : "",
-              Number(lock.holder_count) > 1 ? ` and ${count(lock.holder_count - 1)} more` : "",
-            ],
-          ],
+          ["Held by", heldBy],
           ["Value", (lock) => first(lock) && published(first(lock)), "less"],
           ["Held for", (lock) => first(lock) && since(first(lock).held_ms), null, age],
           ["Lease", (lock) => lease(first(lock)?.remaining_ms), "less"],
@@ -235,7 +245,7 @@ export function draw({ locks, waits }, route) {
         ),
     ]),
 
-    waits.length ? [h("h2", {}, "Who waits for whom"), graph(waits)] : null,
+    waits.some(firstHolder) ? [h("h2", {}, "Who waits for whom"), graph(waits)] : null,
   ];
 }
 
@@ -248,7 +258,7 @@ function graph(waits) {
   const waitersOf = new Map();
   const waiting = new Set();
   for (const lock of waits) {
-    for (const holder of lock.holders.slice(0, 1)) {
+    for (const holder of liveHolders(lock).slice(0, 1)) {
       for (const waiter of lock.waiters) {
         waitersOf.set(holder.session, [...(waitersOf.get(holder.session) ?? []), { lock, owner: waiter }]);
         waiting.add(waiter.session);
@@ -275,7 +285,7 @@ function graph(waits) {
     );
   };
 
-  const holders = waits.flatMap((lock) => lock.holders.slice(0, 1));
+  const holders = waits.flatMap((lock) => liveHolders(lock).slice(0, 1));
   // In a deadlock every holder waits, so the tree can begin with any of them.
   const roots = [...holders.filter((owner) => !waiting.has(owner.session)), ...holders];
   return h(
@@ -350,7 +360,7 @@ function history(lock) {
     if (event.kind !== "released") row(event).marks.push({ at: ended, tone: "wrong", text: event.kind });
   }
 
-  for (const one of lock.holders)
+  for (const one of liveHolders(lock))
     row(one).bars.push({ from: Number(one.held_ms), to: 0, tone: "held", text: `token ${one.token}` });
   const wait = lock.election ? { tone: "plain", text: "standby" } : { tone: "waiting", text: "waiting" };
   for (const one of lock.waiters.slice(0, WAITERS_MAX))
@@ -401,7 +411,7 @@ function heldAt({ events, holders }, route) {
 }
 
 function electionSummary(lock) {
-  const leader = leaderOf(lock);
+  const leader = firstHolder(lock);
   const standbys = `It has ${Number(lock.waiter_count) ? plural(lock.waiter_count, "standby") : "no standbys"}.`;
   if (!leader) return h("p", { class: "lead" }, "This election has no leader. ", standbys, " ", nextLeader(lock));
   return h(
@@ -418,13 +428,22 @@ function electionSummary(lock) {
 function summary(lock) {
   if (lock.election) return electionSummary(lock);
 
-  const [first] = lock.holders;
-  if (!first) return h("p", { class: "lead" }, "This lock is free.");
+  if (!lock.holders.length) return h("p", { class: "lead" }, "This lock is free.");
 
   const number = waiterCount(lock);
   let waiters = "No one is waiting.";
   if (Number.isNaN(number)) waiters = "Consul clients do not report that they are waiting.";
   else if (number) waiters = `${plural(number, "caller")} ${verb(number, "are", "is")} waiting.`;
+
+  const first = firstHolder(lock);
+  if (!first) {
+    const delay = [
+      "No one holds this lock, but it is in its delay. Others can have it ",
+      delayEnd(lock.holders[0]),
+      ". ",
+    ];
+    return h("p", { class: "lead" }, delay, waiters);
+  }
 
   const held = ["Held by ", holder(first, lock), " for ", since(first.held_ms), others(lock), ". "];
   return h("p", { class: "lead" }, held, waiters);
@@ -432,19 +451,34 @@ function summary(lock) {
 
 const holderValue = (one) => (isShortText(one) ? published(one) : secret(one.value, one.value_bytes));
 
+/** Says who gets a lock after a hold has been taken away. */
+function afterRelease(lock, hold) {
+  if (lock.holders.length > 1) return "The other holders keep the lock, so a waiter may have to go on waiting.";
+
+  const next = Number(lock.waiter_count) ? "The next waiter gets the lock" : "The lock is free";
+  const delay = !isDelay(lock, hold) && Number(hold.lock_delay_ms);
+  return delay ? `${next} after its delay of ${span(delay)}.` : `${next} immediately.`;
+}
+
 const lock = {
   title: "Lock",
-  titleOf: ({ lock }) => (lock.election ? "Election" : "Lock"),
-  load: ({ name }) => get("locks", { name }),
-  draw({ lock }, route) {
+  titleOf: ({ lock, crashes }) => (lock.election || crashes.length ? "Election" : "Lock"),
+  async load({ name }) {
+    const [{ lock }, crashes] = await Promise.all([
+      get("locks", { name }),
+      listCrashes("election", (one) => one === name),
+    ]);
+    return { lock, crashes };
+  },
+  draw({ lock, crashes }, route) {
     const [first] = lock.holders;
     const release = (holder) =>
-      button("Force release", {
-        title: `Take ${lock.name} away from its holder?`,
-        confirmLabel: "Force release",
+      button(isDelay(lock, holder) ? "End the delay" : "Force release", {
+        title: isDelay(lock, holder) ? `End the delay of ${lock.name}?` : `Take ${lock.name} away from its holder?`,
+        confirmLabel: isDelay(lock, holder) ? "End the delay" : "Force release",
         harmful: true,
-        description:
-          "The next waiter gets the lock immediately. The old holder may keep running, and only a token check stops its writes.",
+        description: `${afterRelease(lock, holder)} The old holder may keep running, and only a token check stops its writes.`,
+        name: lock.name,
         fields: { reason: REASON },
         call: "locks:force-release",
         message: ({ reason }) => ({
@@ -458,7 +492,8 @@ const lock = {
       });
 
     return [
-      summary(lock),
+      summary({ ...lock, election: lock.election || crashes.length > 0 }),
+      crashList(crashes),
       lock.events.length || first ? history(lock) : null,
 
       lock.holders.map((one) =>
@@ -467,8 +502,9 @@ const lock = {
           { key: `${one.session} ${one.token}`, class: "card" },
           facts([
             ["Token", copyButton(one.token)],
-            ["Lease", lease(one.remaining_ms)],
-            ["Session", link("session", one.session)],
+            ["Delay", isDelay(lock, one) && left(one.delay_remaining_ms)],
+            ["Lease", !isDelay(lock, one) && lease(one.remaining_ms)],
+            ["Session", !isDelay(lock, one) && link("session", one.session)],
             ...metadataFacts(one.metadata),
             ["Slots", one.slots.join(", ")],
             ["Value", holderValue(one)],

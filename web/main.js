@@ -17,7 +17,7 @@ import {
   table,
   withCode,
 } from "./dom.js";
-import { access, cluster, statusKnown, listen, namespaceUrl } from "./server.js";
+import { access, accessKnown, cluster, statusKnown, listen, namespaceUrl } from "./server.js";
 import { fullLabel, label, drawError } from "./dialog.js";
 import { find } from "./search.js";
 import * as login from "./login.js";
@@ -92,7 +92,7 @@ class Pane {
     this.generation += 1;
     const { route, generation } = this;
     this.busy = true;
-    await statusKnown;
+    await Promise.all([statusKnown, accessKnown()]);
     if (generation !== this.generation) return;
 
     // `tick` compares these with the cluster to decide when to read again.
@@ -218,6 +218,7 @@ const detailPane = new Pane(open);
 const panes = [listPane, detailPane];
 let listKey = "";
 let isStarted = false;
+let shownHash;
 
 /** Draws the navigation, with the number of problems beside each section. */
 function drawMenu() {
@@ -233,6 +234,7 @@ function drawMenu() {
 
 /** Shows the list and the details that the URL selects. */
 function navigate() {
+  shownHash = location.hash;
   const route = currentRoute();
   const view = SECTIONS[route.section];
   drawMenu();
@@ -375,11 +377,11 @@ async function onSearch() {
               "Name",
               (row) => [h("a", { href: url(row), onclick: closeSearch }, row.displayName), h("small", {}, row.summary)],
             ],
-            ["Kind", (row) => DETAIL_VIEWS[row.kind].title],
+            ["Kind", (row) => row.title ?? DETAIL_VIEWS[row.kind].title],
           ],
         })
       : "",
-    ...failed.map((failure) => h("p", { class: "refusal" }, `Could not load ${failure}`)),
+    ...failed.map((failure) => h("p", { class: "refusal" }, withCode(`Could not load ${failure}`))),
     note && h("p", { class: "quiet" }, withCode(note)),
   );
 }
@@ -461,7 +463,9 @@ addEventListener("access", () => {
 
 addEventListener("redraw", () => panes.forEach((pane) => pane.draw()));
 addEventListener("changed", () => {
-  navigate();
+  // A new route would lose the tab that the details have chosen.
+  if (location.hash === shownHash) detailPane.read();
+  else navigate();
   listPane.read();
 });
 document.addEventListener("visibilitychange", () => panes.forEach((pane) => pane.tick()));

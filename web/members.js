@@ -1,8 +1,8 @@
 // The Cluster section: members, backups, client sessions, the APIs on this port, and users.
 
-import { copyButton, count, facts, h, link, plural, since, size, span, state, table, when, withCode } from "./dom.js";
-import { numberColumn, lease, namedList, tab, to, top } from "./lists.js";
 import { button, command, drawResponse, shell } from "./dialog.js";
+import { copyButton, count, facts, h, link, plural, since, size, span, state, table, when, withCode } from "./dom.js";
+import { lease, namedList, numberColumn, tab, to, top } from "./lists.js";
 import { PROTOCOLS, findLock, isNative, lockLink, metadataFacts, withoutHost } from "./locks.js";
 import { isRoot } from "./permissions.js";
 import { all, cluster, get, isUp } from "./server.js";
@@ -24,6 +24,8 @@ const PARTS = [
 ];
 
 function health(member, status) {
+  // The status is as old as the last response of this page's member.
+  if (!cluster.live) return member.id === status.member_id ? state("wrong", "no response") : state("plain", "unknown");
   if (member.id !== status.member_id && !member.connected && !member.synced) return state("wrong", "down");
   const texts = status.health.problems
     .filter((problem) => problem.member === member.name)
@@ -295,6 +297,8 @@ const session = {
           "Its locks go to the next waiters, and its temporary keys are deleted. ",
           "The client finds out at its next renewal.",
         ],
+        name: session.name,
+        isPermitted: !session.read_only,
         call: "sessions:end",
         message: () => ({ id: session.id, token: session.token }),
         shell: command("session delete", ["--token", session.token], [session.id]),

@@ -1,13 +1,15 @@
 // The start page: overall health, the problems that need a decision, elections and services.
 
+import { crashRow } from "./crashes.js";
+import { decisions } from "./decisions.js";
 import { command, shell } from "./dialog.js";
 import { ago, count, excerpt, facts, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
 import { continueStopped } from "./jobs.js";
 import { chart, lanes } from "./lanes.js";
-import { PROTOCOLS, holder, isBlocking, isNative, leaderOf, lockLink, nextLeader, published } from "./locks.js";
+import { PROTOCOLS, firstHolder, holder, isBlocking, isNative, lockLink, nextLeader, published } from "./locks.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
 import { addLastError, failure, isFailing, listQueues } from "./queues.js";
-import { decisions, listRecords, recordLink, unknownReason } from "./records.js";
+import { listRecords, recordAge, recordLink, unknownReason } from "./records.js";
 import { scheduleState } from "./schedules.js";
 import { access, all, cluster, get, isUp, loadNamespaces, namespace, namespaceUrl, readHistory } from "./server.js";
 import {
@@ -51,6 +53,7 @@ const PARTS = {
   queues: listQueues,
   schedules: (of) => all("schedules", of),
   services: listServices,
+  crashes: (of) => all("crashes", of),
   locks: (of) => all("locks", { ...of, waited: true }),
   pools: (of) => all("pools", { ...of, waited: true }),
 };
@@ -70,7 +73,7 @@ async function check(name) {
   });
 
   // A leader is expected to hold its lock for a long time.
-  const long = lists.locks.filter(isBlocking).filter(({ holders: [first] }) => first?.held_ms > LONG_HELD);
+  const long = lists.locks.filter((lock) => isBlocking(lock) && firstHolder(lock)?.held_ms > LONG_HELD);
   if (long.length > HISTORIES_MAX) lists.cut.push("locks");
 
   // Report only the holds that have lasted over twice as long as any earlier one.
@@ -79,7 +82,7 @@ async function check(name) {
     lock.usual = await longestHold(lock.name, name);
   };
   await Promise.all(candidates.map(addUsualHold));
-  lists.long = candidates.filter((lock) => lock.holders[0].held_ms > 2 * lock.usual);
+  lists.long = candidates.filter((lock) => firstHolder(lock).held_ms > 2 * lock.usual);
   return lists;
 }
 
@@ -197,7 +200,7 @@ const WELL = "All is well.";
 const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 
 /** The headline, and a line about members, locks and callers. */
-function headline(problems, { failed, cut, standbys }) {
+function headline(problems, { failed, cut, waiters }) {
   const { status } = cluster;
   if (trouble()) return null;
 
@@ -209,7 +212,6 @@ function headline(problems, { failed, cut, standbys }) {
   const locks = Number(status.locks)
     ? `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`
     : "no locks are held";
-  const waiters = Math.max(0, status.lock_waiters - standbys);
   const callers = waiters ? `${plural(waiters, "caller")} ${verb(waiters, "are", "is")} waiting` : "no one is waiting";
   // The lock and waiter counts cover all namespaces.
   const scope = access.namespaces.length > 1 ? "in all namespaces, " : "";
@@ -296,6 +298,14 @@ const critical = (service) => {
   ];
 };
 
+const crashesOf = (kind, lists) => lists.crashes.filter((crash) => crash.kind === kind);
+
+/** A crashed service keeps its dead instances for a while, and is listed as down meanwhile. */
+function crashedServices(lists) {
+  const down = new Set(lists.services.filter(isDown).map((service) => service.service));
+  return crashesOf("service", lists).filter((crash) => !down.has(crash.name));
+}
+
 const WARNINGS = ["without workers", "partly critical", "without a leader", "held unusually long"];
 
 /**
@@ -313,6 +323,14 @@ const KINDS = [
       wrong("no instance serves"),
       excerpt([exceptions(service), service.reason && [" · ", withCode(service.reason)]]),
     ],
+  },
+  { section: "services", kind: "service", problem: "crashed", find: crashedServices, draw: crashRow },
+  {
+    section: "locks",
+    kind: "election",
+    problem: "crashed",
+    find: (lists) => crashesOf("election", lists),
+    draw: crashRow,
   },
   {
     section: "services",
@@ -338,7 +356,7 @@ const KINDS = [
       wrong("outcome unknown"),
       excerpt([
         "for ",
-        since(record.since_ms),
+        since(recordAge(record)),
         !record.step && record.note && ` · ${record.note}`,
         ` · ${unknownReason(record)}`,
       ]),
@@ -373,7 +391,11 @@ const KINDS = [
     kind: "schedule",
     problem: "late or failing",
     find: (lists) => lists.schedules.filter((schedule) => scheduleState(schedule)[0] === "wrong"),
-    draw: (schedule) => [link("schedule", schedule.name), wrong(`schedule ${schedule.state}`), schedule.last_error],
+    draw: (schedule) => [
+      link("schedule", schedule.name),
+      wrong(`schedule ${schedule.state}`),
+      withCode(schedule.last_error ?? ""),
+    ],
   },
   {
     section: "work",
@@ -397,7 +419,7 @@ const KINDS = [
     section: "locks",
     kind: "election",
     problem: "without a leader",
-    find: (lists) => lists.locks.filter((lock) => lock.election && !leaderOf(lock)),
+    find: (lists) => lists.locks.filter((lock) => lock.election && !firstHolder(lock)),
     draw: (lock) => [
       lockLink(lock),
       state("waiting", `${plural(lock.waiter_count, "standby")} and no leader`),
@@ -418,7 +440,7 @@ const KINDS = [
           {},
           link("lock", lock.name),
           " for ",
-          since(lock.holders[0].held_ms),
+          since(firstHolder(lock).held_ms),
           lock.usual ? `, usually up to ${span(lock.usual)}` : "",
         ),
       ),
@@ -493,7 +515,7 @@ function overviewPanel(title, rows, more) {
 }
 
 function electionRow(lock) {
-  const leader = leaderOf(lock);
+  const leader = firstHolder(lock);
   const unnamed = lock.waiter_count - lock.waiters.length;
   const standbys = lock.waiters.map((waiter) => h("div", {}, holder(waiter)));
   if (unnamed > 0) standbys.push(standbys.length ? `and ${count(unnamed)} more` : count(unnamed));
@@ -536,7 +558,7 @@ function servicePanel({ services }) {
 function waiting({ locks, pools, queues }) {
   const callers = ({ waiter_count: number }) => `${plural(number, "caller")} waiting`;
   const ofLock = (lock) => {
-    const [first] = lock.holders;
+    const first = firstHolder(lock);
     const text = callers(lock) + (first ? ` for ${holder(first, lock).textContent}` : "");
     return [lockLink(lock), lock.waited_ms, isNative(lock) ? text : `${PROTOCOLS[lock.protocol].title}: ${text}`];
   };
@@ -579,13 +601,15 @@ export function draw(data) {
   if (data.isCut) cut.push("namespaces");
 
   const elections = namespaces.flatMap((lists) => lists.locks).filter((lock) => lock.election);
-  const standbys = elections.reduce((sum, lock) => sum + Number(lock.waiter_count), 0);
+  const waitersOf = (objects) => objects.reduce((sum, one) => sum + Number(one.waiter_count), 0);
+  const lockWaiters = Math.max(0, (cluster.status?.lock_waiters ?? 0) - waitersOf(elections));
+  const waiters = lockWaiters + waitersOf(namespaces.flatMap((lists) => lists.pools));
 
   const isEmpty = isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2;
   const { samples } = data;
   return [
-    h("div", { id: "headline" }, headline(total, { failed, cut, standbys })),
-    failed.map((text) => h("p", { class: "refusal", key: text }, `Could not load ${text}`)),
+    h("div", { id: "headline" }, headline(total, { failed, cut, waiters })),
+    failed.map((text) => h("p", { class: "refusal", key: text }, withCode(`Could not load ${text}`))),
     list,
     h("div", { key: "overview", class: "overview" }, electionPanel(data.elections), servicePanel(data.own)),
     waiting(data.own),

@@ -66,7 +66,41 @@ const granted = (verb, kind) =>
 /** Permissions in the namespace `default` have an empty namespace. */
 const stored = (name) => (name === "default" ? "" : name);
 
-export const may = (verb, kind) => isRoot() || granted(verb, kind).length > 0;
+/** Whether the user has a permission for this name, or for any name if none is given. */
+export function may(verb, kind, name) {
+  const covers = (permission) => {
+    const [from, to] = range(permission);
+    return from <= toBytes(name) && (to === undefined || toBytes(name) < to);
+  };
+  return isRoot() || granted(verb, kind).some((permission) => name === undefined || covers(permission));
+}
+
+/**
+ * The parts of a prefix that the user may read, in order and without overlap.
+ *
+ * @param {string} kind
+ * @param {string} prefix
+ * @returns {[string, string | undefined][]} Each part's first name and its end, one character for
+ *   each byte.
+ */
+export function readableRanges(kind, prefix) {
+  const [first, end] = below(toBytes(prefix));
+  const ranges = readPermissions(kind, prefix).map(range);
+  ranges.sort(([a], [b]) => (a < b ? -1 : 1));
+
+  const parts = [];
+  let at = first;
+  for (const [from, to] of ranges) {
+    const [, start] = [from, at].sort();
+    const stop = to === undefined || end < to ? end : to;
+    if (stop === undefined) return [...parts, [start, stop]];
+    if (start >= stop) continue;
+
+    parts.push([start, stop]);
+    at = stop;
+  }
+  return parts;
+}
 
 /** Whether the user may read all names of a kind that begin with `prefix`. */
 export function mayReadAll(kind, prefix = "") {

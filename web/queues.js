@@ -128,6 +128,9 @@ export const queue = {
         title: `${paused ? "Pause" : "Resume"} ${name}?`,
         confirmLabel: paused ? "Pause" : "Resume",
         description: paused ? "Workers get no new jobs. Running jobs continue." : "Workers get jobs again.",
+        name,
+        // The call would create a queue that has been deleted meanwhile.
+        precondition: () => get("queues", { name }),
         call: "queues:configure",
         message: () => ({ queue: name, settings: { paused } }),
         shell: command("queue configure", [paused ? "--pause" : "--resume"], [name]),
@@ -214,6 +217,8 @@ function stateColumns(selected, jobs) {
   ];
 }
 
+const hasReason = (job, part) => errors(job).some((text) => text.toLowerCase().includes(part.toLowerCase()));
+
 /** The jobs of a queue that are in the selected state. */
 const jobTable = ({ queue, state: selected, rows, more }, route) =>
   sortableTable(route, {
@@ -222,7 +227,7 @@ const jobTable = ({ queue, state: selected, rows, more }, route) =>
     rows,
     more,
     page: "jobs",
-    matches: (job) => selected === "all" || !route.reason || errors(job).some((text) => text.includes(route.reason)),
+    matches: (job) => selected === "all" || !route.reason || hasReason(job, route.reason),
     filtered: route.reason && `reasons that contain “${route.reason}”`,
     age: "age_ms",
     actions: (jobs, selection) => selected !== "all" && jobActions(jobs, selection, queue, selected),
@@ -268,6 +273,7 @@ function jobActions(jobs, selection, queue, selected) {
     bulkButton(`${confirmLabel} ${countLabel}`, ids, {
       title: `${confirmLabel} ${plural(jobs.length, `${stateLabel} job`)} of ${name}?`,
       confirmLabel,
+      name,
       ...selection,
       ...options,
     });
@@ -294,7 +300,13 @@ function jobActions(jobs, selection, queue, selected) {
         fields: { reason: REASON },
         call: "queues:cancel",
         message: ({ reason }, id) => ({ id, reason }),
+        changes: ({ state }) => ["cancelled", "leased"].includes(state),
         past: "cancelled or asked to stop",
+        skipped: "already finished",
+        done(replies) {
+          const running = replies.filter(({ state }) => state === "leased").length;
+          return running > 0 && `${plural(running, "job is", "jobs are")} still running, and may yet finish.`;
+        },
       }),
     !["leased", "done", "cancelled"].includes(selected) &&
       act("Delete", {

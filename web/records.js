@@ -2,11 +2,11 @@
 //
 // There may be millions of finished records, so they have no list. The search finds them by key.
 
-import { REASON, bulkButton, button, command, exportButton, shell } from "./dialog.js";
+import { decisions, needsRetry } from "./decisions.js";
+import { REASON, bulkButton, command, exportButton, shell } from "./dialog.js";
 import { ago, copyButton, facts, h, jobLink, left, link, plural, secret, since, size, state } from "./dom.js";
 import { jobState } from "./jobs.js";
 import { choice, filter, hidden, sortableTable } from "./lists.js";
-import { may } from "./permissions.js";
 import { all, ApiError, batch, get, list } from "./server.js";
 
 const TONES = {
@@ -44,7 +44,7 @@ function parseRecordName(name) {
   }
 }
 
-const isStep = (record) => String(record.scope).startsWith("job-steps/");
+export const isStep = (record) => String(record.scope).startsWith("job-steps/");
 
 /** Names a record for people. The key of a step ends with a hash that means nothing to them. */
 export function recordLabel(record) {
@@ -52,6 +52,14 @@ export function recordLabel(record) {
   if (step) return `${step.name} of ${step.job_key || `job ${step.job_id}`} in ${step.queue}`;
   return isStep(record) ? key.replace(/@\w+$/, "") : key;
 }
+
+export function recordTitle(record) {
+  if (isStep(record)) return "Step";
+  return record.state === "completed" ? "Done once" : "Idempotency record";
+}
+
+/** How long ago the newest attempt began or ended. */
+export const recordAge = (record) => Number(record.since_ms) + Number(record.downtime_ms ?? 0);
 
 export const recordLink = (record) => link("once", recordName(record), recordLabel(record));
 
@@ -121,7 +129,7 @@ export function drawRecords(found, route) {
       page: "after",
       matches: (record) => record.key.startsWith(key) || record.step?.job_key.startsWith(key),
       filtered: `${key && `keys that begin with “${key}”; `}state: ${states[route.state ?? ""]}`,
-      age: "since_ms",
+      age: recordAge,
       actions: (records, selection) => recordActions(records, selection, key !== ""),
       key: recordName,
       columns: [
@@ -129,7 +137,7 @@ export function drawRecords(found, route) {
         ["Scope", (record) => record.scope, "less"],
         ["Note", (record) => record.note],
         ["Reason", (record) => record.reason],
-        ["When", (record) => ago(record.since_ms), null, "since_ms"],
+        ["When", (record) => ago(recordAge(record)), null, recordAge],
       ],
       empty: hidden("idempotency") ?? "No records are in this state.",
     }),
@@ -168,136 +176,33 @@ function recordActions(records, selection, isFiltered) {
 }
 
 /** States in which the attempt may or may not have done its work. */
-const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
-
-/** The field of a reconcile request for what the user has entered. */
-function decisionField(decision, { body, type, code }, record) {
-  if (decision === "release") return true;
-
-  if (decision === "fail") {
-    const headers = [
-      { name: "Error-Type", value: type },
-      { name: "Error-Code", value: code },
-    ];
-    return { status: 1, body, headers: headers.filter((header) => header.value) };
-  }
-
-  // A handler branches on the value of its step, so `false` must not reach it as text.
-  const headers = isStep(record) && isJson(body) ? [{ name: "Content-Type", value: "application/json" }] : [];
-  return { body, headers };
-}
-
-function isJson(text) {
-  try {
-    JSON.parse(text);
-    return true;
-  } catch {
-    return false;
-  }
-}
-
-function decisionFlags({ body, type, code }) {
-  const flags = { "--body": body, "--error-type": type, "--error-code": code };
-  return Object.entries(flags).flatMap(([flag, value]) => (value ? [flag, value] : []));
-}
-
-/** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
-export function decisions(record, { mayForget } = {}) {
-  const { scope, key, attempt, step } = record;
-  const label = recordLabel(record);
-  const isPermitted = isStep(record) && may("write", "queues");
-  const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
-
-  /** Another user may have decided since the dialog was opened. */
-  const precondition = async () => {
-    const { record: current } = await get("idempotency", { scope, key });
-    if (current.state === record.state) return;
-    const detail = `\`${label}\` is now ${current.state}`;
-    throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
-  };
-
-  const reconcile = (text, decision, more) =>
-    button(text, {
-      title: `${label}: ${text.toLowerCase()}?`,
-      confirmLabel: text,
-      precondition,
-      isPermitted,
-      call: "idempotency:reconcile",
-      message: (input) => ({ scope, key, attempt, [decision]: decisionField(decision, input, record) }),
-      shell: (input) =>
-        step
-          ? command(
-              "job reconcile",
-              [`--step=${step.name}`, "--token", attempt, ...decisionFlags(input)],
-              [step.job_id, decision],
-            )
-          : command("once reconcile", [...flags, ...decisionFlags(input)], [key, decision]),
-      ...more,
-    });
-
-  return h(
-    "div",
-    { class: "buttons" },
-    UNKNOWN.includes(record.state)
-      ? [
-          reconcile("It was done", "complete", {
-            description: "Later callers get this result, and the work is not repeated.",
-            fields: { body: { label: "Result", required: false } },
-          }),
-          reconcile("It was not done", "release", {
-            description: isStep(record)
-              ? "The job runs the step again, or its cleanup learns that it had no effect. Be sure that it was not done."
-              : "This releases the key, so the next caller does the work. If it was done after all, it happens twice.",
-          }),
-          isStep(record) &&
-            reconcile("It has failed", "fail", {
-              description: "The job's handler gets this failure, as for a declined card. The work is not repeated.",
-              fields: {
-                body: { label: "Message", required: false },
-                type: { label: "Error type", required: false },
-                code: { label: "Error code", required: false },
-              },
-            }),
-        ]
-      : null,
-
-    mayForget &&
-      button("Forget it", {
-        title: `Forget ${label}?`,
-        confirmLabel: "Forget it",
-        harmful: true,
-        closesDetails: true,
-        description: "The record is deleted, so the work can be done again.",
-        fields: { reason: REASON },
-        precondition,
-        call: "idempotency:delete",
-        message: ({ reason }) => ({ scope, key, attempt, reason }),
-        shell: ({ reason }) => command("once delete", [...flags, "--reason", reason || "…"], [key]),
-      }),
-  );
-}
+export const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
 
 function result({ body, body_bytes: bytes, not_retained: lost }) {
   if (!lost) return secret(body, bytes, "result");
   return Number(lost.size) ? `${size(lost.size)}, not stored` : "not stored";
 }
 
-const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key, `${key.slice(0, 12)}…`)];
+export const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key, `${key.slice(0, 12)}…`)];
 
 export const once = {
-  title: "Done once",
+  title: "Idempotency record",
+  titleOf: ({ record }) => recordTitle(record),
   displayName: (name) => recordLabel(parseRecordName(name)),
   async load({ name }) {
     const { record } = await get("idempotency", parseRecordName(name));
     const { step } = record;
-    if (step) return { record, job: { id: step.job_id, key: step.job_key || undefined, queue: step.queue } };
+    if (step) {
+      const known = { id: step.job_id, key: step.job_key || undefined, queue: step.queue };
+      return { record, job: known, needsRetry: await needsRetry(step) };
+    }
 
     // A finished step does not name its job, but its key ends with the job's effect key.
     const key = record.key.match(/@([^@]+)$/)?.[1];
     const found = key && (await searchKey({ key }).catch(() => null));
     return { record, job: found?.rows.find((row) => row.queue && row.effect_key === key) };
   },
-  draw({ record, job }) {
+  draw({ record, job, needsRetry }) {
     return [
       h("p", { class: "lead" }, state(...recordState(record))),
       record.state === "needs-reconcile"
@@ -308,7 +213,7 @@ export const once = {
             "The outcome is unknown. Find out whether the work was done, and decide:",
           )
         : null,
-      decisions(record, { mayForget: true }),
+      decisions(record, { mayForget: true, needsRetry }),
 
       facts([
         [UNKNOWN.includes(record.state) ? "Unknown because" : "Earlier outcome unknown", unknownReason(record)],
@@ -319,7 +224,7 @@ export const once = {
         ["Token", copyButton(record.attempt)],
         ["Attempt", record.attempt_no],
         ["First attempt", ago(record.first_seen_ms)],
-        [record.result ? "Finished" : "Last attempt", ago(record.since_ms)],
+        [record.result ? "Finished" : "Last attempt", ago(recordAge(record))],
         [
           record.state === "running" ? "Lease" : "Stored",
           Number(record.remaining_ms) ? left(record.remaining_ms) : "until you decide",

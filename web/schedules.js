@@ -1,7 +1,7 @@
 // A schedule: its state, its next runs, and its buttons.
 
-import { button, callCommand, shell } from "./dialog.js";
-import { ago, count, facts, h, link, moment, now, plural, state } from "./dom.js";
+import { button, callCommand, command, shell } from "./dialog.js";
+import { ago, count, facts, h, link, moment, now, plural, state, withCode } from "./dom.js";
 import { jobState } from "./jobs.js";
 import { get } from "./server.js";
 
@@ -28,6 +28,25 @@ function isSupportedZone(zone) {
   }
 }
 
+function enqueued({ id, duplicate, state }) {
+  if (!duplicate) return ["Job ", link("job", id), " was enqueued."];
+  const earlier = ["Its job ", link("job", id), " is still ", jobState(state), "."];
+  return ["Nothing was enqueued, because the runs of this schedule may not overlap. ", earlier];
+}
+
+/** The ticks that have not run, and the command that runs the first of them. */
+function missedTicks({ name, missed, missed_unlisted: unlisted }, inZone) {
+  const range = ({ first_unix_ms: first, last_unix_ms: last, count }) =>
+    h("li", { key: first }, inZone(first), first !== last && ` to ${inZone(last)} (${plural(count, "run")})`);
+  const firstTick = missed[0] && new Date(Number(missed[0].first_unix_ms)).toISOString();
+
+  return [
+    h("h3", {}, "Missed"),
+    h("ul", {}, unlisted > 0 && h("li", {}, plural(unlisted, "older run")), missed.map(range)),
+    firstTick && shell(command("schedule run", ["--at", firstTick], [name])),
+  ];
+}
+
 export const schedule = {
   title: "Schedule",
   load: ({ name }) => get("schedules", { name }),
@@ -52,10 +71,12 @@ export const schedule = {
         title: `${text}: ${name}?`,
         confirmLabel: text,
         description,
+        name,
         call: `schedules:${verb}`,
         message: () => ({ name }),
-        done: ({ job }) => (job ? ["Job ", link("job", job.id), " was enqueued."] : null),
+        done: ({ job }) => job && enqueued(job),
       });
+    const hasMissed = schedule.missed.length > 0 || schedule.missed_unlisted > 0;
 
     return [
       h(
@@ -72,7 +93,7 @@ export const schedule = {
         ? h(
             "p",
             { class: "refusal" },
-            `Its queue refused the job due ${inZone(schedule.last_error_unix_ms)}: ${schedule.last_error}`,
+            withCode(`Its queue refused the job due ${inZone(schedule.last_error_unix_ms)}: ${schedule.last_error}`),
           )
         : null,
 
@@ -82,17 +103,21 @@ export const schedule = {
         ["Time zone", zone || "UTC"],
         ["Queue", link("queue", schedule.queue)],
         ["Jobs so far", count(schedule.enqueued)],
-        ["Last run", lastRun(schedule)],
+        ["Last run", schedule.job_id && [inZone(schedule.last_run_unix_ms), ", ", lastRun(schedule)]],
         ["Skipped since", schedule.skipped > 0 && plural(schedule.skipped, "run")],
         ["Failed job", schedule.failed_job_id && link("job", schedule.failed_job_id)],
       ]),
 
-      h("h3", {}, "Next"),
-      h(
-        "ol",
-        {},
-        schedule.next_unix_ms.map((unixMs) => h("li", { key: unixMs }, inZone(unixMs), ", ", moment(unixMs))),
-      ),
+      hasMissed && missedTicks(schedule, inZone),
+
+      schedule.next_unix_ms.length > 0 && [
+        h("h3", {}, "Next"),
+        h(
+          "ol",
+          {},
+          schedule.next_unix_ms.map((unixMs) => h("li", { key: unixMs }, inZone(unixMs), ", ", moment(unixMs))),
+        ),
+      ],
 
       h(
         "div",
@@ -101,6 +126,7 @@ export const schedule = {
           ? action("Resume", "resume", "The next job is enqueued at the next scheduled time.")
           : action("Pause", "pause", "No jobs are enqueued until you resume it."),
         action("Run now", "run", "Enqueues a job now, in addition to the scheduled ones."),
+        hasMissed && action("Dismiss missed", "dismiss", "The missed runs are given up, and no longer listed."),
       ),
       shell(callCommand("schedules:get", { name })),
     ];

@@ -4,11 +4,12 @@
 // The first thousand names of each kind are searched by substring, and the rest only by prefix.
 // The member itself searches znodes and Consul keys, a few thousand for each request.
 
+import { listKeys } from "./data.js";
 import { ago, valueSize } from "./dom.js";
 import { lockKind } from "./locks.js";
 import { KINDS, OF_CLUSTER, may, mayReadAll } from "./permissions.js";
-import { RESULTS_MAX, keyState, recordLabel, recordName, searchKey } from "./records.js";
-import { all, cluster, list, loadNamespaces, namespace } from "./server.js";
+import { RESULTS_MAX, keyState, recordAge, recordLabel, recordName, recordTitle, searchKey } from "./records.js";
+import { all, cluster, loadNamespaces, namespace } from "./server.js";
 
 const PAGE = 1_000;
 
@@ -20,7 +21,7 @@ const LISTS = [
   ["locks", "lock"],
   ["work", "queue"],
   ["work", "schedule"],
-  ["data", "key", "key", "key"],
+  ["data", "key", "key"],
   ["data", "config", "key"],
   ["data", "counter"],
   ["data", "sequence"],
@@ -54,6 +55,10 @@ const SEARCHES = [
   },
 ];
 
+const WHOLE_KEY =
+  "To find a request, job or reservation, paste its whole key. " +
+  "If you know only part of a job's key, open its queue, and use the filter there.";
+
 const KEY_BYTES_MAX = 1_024;
 
 /** Returns the matches, the failed reads, and a sentence about what is missing from the matches. */
@@ -73,7 +78,7 @@ export async function find(typed, isCurrent) {
     if (names.more) return "Not all names were searched. To search the rest, type the start of the name.";
     if (matches.length || failed.length) return "";
     const isAll = Object.keys(KINDS).every((kind) => OF_CLUSTER.includes(kind) || mayReadAll(kind));
-    return `No match${isAll ? "" : " in what you can see"}. To find a request, job or reservation, paste its whole key.`;
+    return `No match${isAll ? "" : " in what you can see"}. ${WHOLE_KEY}`;
   };
   return { matches, failed, note: note() };
 }
@@ -127,11 +132,12 @@ function keyMatch(row, query) {
     kind,
     name: kind === "job" ? row.id : recordName({ scope, key }),
     displayName: kind === "once" ? recordLabel({ ...row, key }) : key,
+    title: kind === "once" ? recordTitle(row) : undefined,
     namespace: other,
     summary: [
       keyState(row),
       " · ",
-      ago(row.since_ms),
+      ago(recordAge(row)),
       scope && !row.step && ` · ${scope}`,
       other && ` · namespace ${other}`,
     ],
@@ -161,16 +167,16 @@ async function findNames(text, failed) {
 
   /** Searches the first page of a list and, if there are more, names that begin with the text. */
   const searchList = async ([section, kind, name = "name", prefix = "prefix"]) => {
-    const [call, fields] = kind === "key" ? ["kv", { prefix: true, keys_only: true }] : [`${kind}s`];
+    const call = kind === "key" ? "kv" : `${kind}s`;
+    const read = (query, rowsMax) => (kind === "key" ? listKeys(query, rowsMax) : all(call, query, call, 1, rowsMax));
     try {
-      const replies = [await list(call, { ...fields, limit: PAGE })];
-      const [{ next }] = replies;
-      if (next && next !== "0") {
+      const pages = [await read({}, PAGE)];
+      if (pages[0].more) {
         more = true;
-        if (prefix) replies.push(await list(call, { ...fields, [prefix]: text, limit: RESULTS_MAX }));
+        if (prefix) pages.push(await read({ [prefix]: text }, RESULTS_MAX));
       }
 
-      for (const row of replies.flatMap((reply) => reply[call] ?? reply.records)) {
+      for (const row of pages.flatMap((page) => page.rows)) {
         // A binary key has no name.
         const words = kind === "session" ? `${row.name} ${row.id}`.trim() : row[name];
         const rowKind = kind === "lock" ? lockKind(row) : kind;

@@ -76,6 +76,9 @@ let open;
 /** Calls wait for this promise while a login is necessary. */
 let entry = new Promise((done) => (open = done));
 
+/** Resolves when `access` has the permissions of the user. */
+export const accessKnown = () => entry;
+
 let isOpen = false;
 
 /** Makes calls wait for a login, or lets the waiting calls proceed. */
@@ -314,6 +317,12 @@ export async function readLists(reads) {
 /** The request ids of changes with an unknown outcome, by call and message. */
 const pendingIds = new Map();
 
+/** Calls that set a state. A repeat is harmless, whereas an old reply would hide a later change. */
+const SETS_STATE = ["queues:configure", "schedules:pause", "schedules:resume", "services:drain"];
+
+/** How many changes the member has answered with the reply to an earlier request. */
+export let replays = 0;
+
 /**
  * Sends a change. As long as its outcome is unknown, the same change reuses its request id, so it
  * is applied only once. This holds across dialogs, because users close a dialog and open it again.
@@ -332,9 +341,12 @@ async function withIds(call, messages, send) {
   const responses = await send(texts.map((text) => pendingIds.get(text))).catch((error) => error);
 
   texts.forEach((text, at) => {
-    const { outcome, retryable } = responses[at] ?? responses;
+    const { outcome, retryable, header } = responses[at] ?? responses;
+    if (header?.replayed) replays += 1;
+
     // If a retry is rejected with a retryable error, the first attempt may still have succeeded.
-    if (outcome !== "unknown" && !(wasUnknown[at] && retryable)) pendingIds.delete(text);
+    const isUnknown = outcome === "unknown" || (wasUnknown[at] && retryable);
+    if (!isUnknown || SETS_STATE.includes(call)) pendingIds.delete(text);
   });
   if (responses instanceof Error) throw responses;
   return responses;
@@ -450,7 +462,10 @@ function onLogin({ login: next, isOut }) {
   const isOther = next && lastUser && next.user !== lastUser;
   if (isOther || (isOut && before)) {
     window.onbeforeunload = null;
-    return location.reload();
+
+    // The next user may not know this namespace, or its objects.
+    const section = location.hash.split("?")[0];
+    return namespace ? location.replace(location.pathname + section) : location.reload();
   }
   if (before?.user !== next?.user) loadAccess();
 }

@@ -3,9 +3,10 @@
 // For the server, a probed instance is critical until its first probe has passed. The page shows it
 // as starting instead, but only for a short time, and only if it can find out the instance's age.
 
-import { copyButton, count, facts, h, link, now, plural, size, state, withCode } from "./dom.js";
-import { numberColumn, namedList, top } from "./lists.js";
+import { crashList, listCrashes } from "./crashes.js";
 import { button, command, shell } from "./dialog.js";
+import { copyButton, count, facts, h, link, now, plural, size, state, withCode } from "./dom.js";
+import { namedList, numberColumn, top } from "./lists.js";
 import { all, changes, get } from "./server.js";
 
 export const title = "Services";
@@ -22,7 +23,10 @@ const PAST_REVISIONS = 10_000;
 /** How many services are examined for each kind of problem. The rest keep the server's counts. */
 const EXAMINED_MAX = 10;
 
-export const load = ({ after }) => listServices({ after });
+export async function load({ after }) {
+  const [found, crashes] = await Promise.all([listServices({ after }), listCrashes("service")]);
+  return { found, crashes };
+}
 
 /**
  * Lists services, and examines those with critical instances. These get a count of `starting`
@@ -127,8 +131,9 @@ export function exceptions({ warning, critical, starting, draining }) {
 
 export const servingText = (serving, total) => `${count(serving)} of ${plural(total, "instance")} serving`;
 
-export const draw = (found, route) => [
+export const draw = ({ found, crashes }, route) => [
   top(title),
+  crashList(crashes),
   namedList("services", route, {
     id: "services",
     label: "Services",
@@ -154,11 +159,13 @@ const VALUE_MAX = 80;
 
 export const hostAndPort = ({ address, port }) => `${address.includes(":") ? `[${address}]` : address}:${port}`;
 
-function drawInstance(service, instance) {
+function drawInstance(service, instance, serving) {
+  const health = state(TONES[instance.health], instance.health.toLowerCase());
+  const isLast = serving.length === 1 && serving[0] === instance;
   return h(
     "section",
     { key: instance.instance, class: "card" },
-    h("h3", {}, instance.instance, " ", state(TONES[instance.health], instance.health.toLowerCase())),
+    h("h3", {}, instance.instance, " ", health, instance.drained && [" ", state(TONES.DRAINING, "drained")]),
     facts([
       ["Address", copyButton(hostAndPort(instance))],
       ["Reason", instance.reason && h("span", { class: "lines" }, withCode(instance.reason))],
@@ -171,49 +178,59 @@ function drawInstance(service, instance) {
         value.length > VALUE_MAX ? size(value.length) : value,
       ]),
     ]),
-    h("div", { class: "buttons" }, instanceButtons(service, instance)),
+    h("div", { class: "buttons" }, instanceButtons(service, instance, isLast)),
   );
 }
 
-function instanceButtons(service, { instance, token, health }) {
+function instanceButtons(service, { instance, token, health, drained }, isLast) {
+  const warning = isLast && h("strong", {}, "No other instance serves, so callers will find none. ");
   const action = (text, options) =>
     button(text, {
       title: `${text} ${instance}?`,
       confirmLabel: text,
+      name: service,
       message: () => ({ service, instance, token }),
       ...options,
     });
 
   // With the token, a drain would count as the instance's own, and end at its next restart.
   return [
-    health === "DRAINING"
+    health === "DRAINING" || drained
       ? action("Undrain", {
-          description: "New clients get this instance again.",
+          description: `New clients get this instance again${drained ? ", once it is healthy" : ""}.`,
           call: "services:drain",
           message: () => ({ service, instance, undo: true }),
         })
       : action("Drain", {
-          description: "New clients do not get this instance, even after it restarts. Existing connections stay open.",
+          description: [
+            warning,
+            "New clients do not get this instance, even after it restarts. Existing connections stay open.",
+          ],
           call: "services:drain",
           message: () => ({ service, instance }),
         }),
     action("Remove", {
       harmful: true,
-      description: "The instance may register itself again.",
+      description: [warning, "The instance may register itself again."],
       call: "services:deregister",
+      done: (reply) => !reply.deregistered && "Nothing was removed, because the instance was already gone.",
     }),
   ];
 }
 
 const service = {
   title: "Service",
-  load: ({ name }) => readService(name),
-  draw({ instances, guarded, guard_percent: percent }, { name: service }) {
+  async load({ name }) {
+    const [reply, crashes] = await Promise.all([readService(name), listCrashes("service", (one) => one === name)]);
+    return { ...reply, crashes };
+  },
+  draw({ instances, guarded, guard_percent: percent, crashes }, { name: service }) {
     const serving = instances.filter((one) => ["PASSING", "WARNING"].includes(one.health) || one.kept_by_guard);
     const rest = exceptions(countByHealth(instances));
 
     return [
       h("p", { class: "lead" }, servingText(serving.length, instances.length), rest && ` (${rest})`, "."),
+      crashList(crashes),
       guarded
         ? h(
             "p",
@@ -221,7 +238,7 @@ const service = {
             `More than ${percent} % of the instances became critical at once, so clients still get all of them.`,
           )
         : null,
-      [...instances].sort(worstFirst).map((instance) => drawInstance(service, instance)),
+      [...instances].sort(worstFirst).map((instance) => drawInstance(service, instance, serving)),
       shell(command("service get", ["--all"], [service])),
     ];
   },

@@ -2,10 +2,10 @@
 //
 // Users with the role `root` see everything. Others only see their own permissions.
 
-import { count, facts, h, link, plural, size, table } from "./dom.js";
 import { button, callCommand, command, drawResponse, shell } from "./dialog.js";
+import { count, facts, h, link, plural, size, table, withCode } from "./dom.js";
 import { KINDS, OF_CLUSTER, VERBS, flags, isRoot, names } from "./permissions.js";
-import { ApiError, access, loadAccess, list, readLists } from "./server.js";
+import { access, ApiError, list, loadAccess, readLists } from "./server.js";
 
 const LIMIT = 1_000;
 
@@ -53,11 +53,7 @@ export function draw(data) {
         key: (role) => role.name,
         columns: [
           ["Role", (role) => link("role", role.name)],
-          [
-            "May",
-            (role) =>
-              role.name === "root" ? "do everything" : role.permissions.slice(0, PERMISSIONS_MAX).map(summary),
-          ],
+          ["May", (role) => (role.name === "root" ? "do everything" : summary(role.permissions))],
         ],
         empty: "No roles yet. A role grants permissions to its users.",
       }),
@@ -101,13 +97,18 @@ async function getByName(resource, name) {
   throw new ApiError({ code: "NOT_FOUND", title: "Not found", detail: `\`${name}\` no longer exists` });
 }
 
-const PERMISSIONS_MAX = 5;
+/** A line for each set of permissions that differ only in their kind. */
+function summary(permissions) {
+  const isOfCluster = (right) => OF_CLUSTER.includes(right.kind);
+  const groups = Map.groupBy(permissions, (right) => JSON.stringify({ ...right, kind: isOfCluster(right) }));
 
-function summary(right) {
-  const verbs = VERBS.filter((verb) => right[verb]).join(", ") || "do nothing with";
-  const where = right.namespace ? [" in ", h("code", {}, right.namespace)] : "";
-  const scope = OF_CLUSTER.includes(right.kind) ? "" : [": ", names(right)];
-  return h("div", {}, `${verbs} ${KINDS[right.kind]}`, scope, where);
+  return [...groups.values()].map((rights) => {
+    const [right] = rights;
+    const verbs = VERBS.filter((verb) => right[verb]).join(", ") || "do nothing with";
+    const kinds = rights.map(({ kind }) => KINDS[kind]).join(", ");
+    const where = right.namespace ? [" in ", h("code", {}, right.namespace)] : "";
+    return h("div", {}, `${verbs} ${kinds}`, isOfCluster(right) ? "" : [": ", names(right)], where);
+  });
 }
 
 // ---- The mode ----
@@ -237,13 +238,13 @@ function addUser({ users, roles }) {
   return button("Add user", {
     title: "Add a user",
     confirmLabel: "Add",
-    description: isFirst ? ["Start with ", h("code", {}, "root"), ", which access control needs."] : null,
+    description: isFirst && withCode("Access control needs a user `root` with the role `root`."),
     fields: {
       name: { label: "Name", value: isFirst ? "root" : "" },
       password: PASSWORD,
       role: {
         label: "Role",
-        value: isFirst ? "root" : "",
+        required: false,
         choices: [["", "none"], ...known.map((name) => [name, name])],
       },
     },
@@ -252,6 +253,12 @@ function addUser({ users, roles }) {
     shell: ({ name, role }) => command("user add", role ? ["--role", role] : [], [name || "NAME"]),
   });
 }
+
+/** The user must choose, because one click too many must not give away `root`. */
+const roleField = (names) => ({
+  label: "Role",
+  choices: [["", "Choose a role"], ...names.map((name) => [name, name])],
+});
 
 const user = {
   title: "User",
@@ -282,10 +289,10 @@ const user = {
               title: `Give ${name} a role`,
               confirmLabel: "Add",
               description: "The permissions apply immediately.",
-              fields: { role: { label: "Role", value: others[0], choices: others.map((role) => [role, role]) } },
+              fields: { role: roleField(others) },
               call: "users:grant",
               message: ({ role }) => ({ name, role }),
-              shell: ({ role }) => command("user grant", [], [name, role]),
+              shell: ({ role }) => command("user grant", [], [name, role || "ROLE"]),
             })
           : null,
         user.roles.length
@@ -294,9 +301,7 @@ const user = {
               confirmLabel: "Remove",
               harmful: true,
               description: "This applies immediately, even to open streams.",
-              fields: {
-                role: { label: "Role", value: user.roles[0], choices: user.roles.map((role) => [role, role]) },
-              },
+              fields: { role: roleField(user.roles) },
               call: "users:revoke",
               message: ({ role }) => ({ name, role }),
             })
@@ -454,7 +459,7 @@ const limitFields = (quota) =>
   Object.fromEntries(
     LIMITS.map(([field, , label], at) => [
       field,
-      { label, type: "number", value: quota[field] ?? 0, hint: at ? null : "0 means no limit." },
+      { label, type: "number", min: 0, value: quota[field] ?? 0, hint: at ? null : "0 means no limit." },
     ]),
   );
 const limits = (values) => Object.fromEntries(LIMITS.map(([field]) => [field, values[field] || 0]));

@@ -3,7 +3,7 @@
 import { command, drawResponse, shell } from "./dialog.js";
 import { h, link, moment, since } from "./dom.js";
 import { job } from "./jobs.js";
-import { filter, namedList, numberColumn, tab } from "./lists.js";
+import { filter, namedList, numberColumn, tab, top } from "./lists.js";
 import { addLastErrors, problems } from "./now.js";
 import { lastMinute, later, listQueues, oldest, queue, queueStates, rate } from "./queues.js";
 import { drawRecords, keyView, listRecords, once } from "./records.js";
@@ -94,7 +94,8 @@ function drawOverview({ queues, schedules, records }, route) {
           ["Last run", lastRun, null, "last_run_unix_ms"],
           [
             "Next",
-            ({ next_unix_ms: [next] }) => next && moment(next),
+            ({ next_unix_ms: [next], paused }) =>
+              next ? moment(next) : h("small", {}, paused ? "when resumed" : "never"),
             null,
             ({ next_unix_ms: [next] }) => Number(next ?? 0),
           ],

@@ -174,7 +174,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
         expect(listing).not_to_contain_text(nothing)
         shot(page, f"hidden-{fragment.replace('?', '-')}")
     page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'bank/transfer')}")
-    expect(page.locator("#open")).to_contain_text("user `ann` needs the permission `read locks` for `bank/transfer`")
+    expect(page.locator("#open")).to_contain_text("user ann needs the permission read locks for bank/transfer")
     expect(page.locator("#open")).to_contain_text("--name bank/transfer")
     page.locator("#search").fill("transfer")
     expect(page.locator("#found")).to_contain_text("No match in what you can see.")
@@ -290,7 +290,7 @@ def test_users_are_switched_on_with_the_page(member, browser, shot):
     page = browser.open(member.url, "cluster?part=users")
     listing = page.locator("#list")
     expect(listing).to_contain_text("Access control is off")
-    line = ask(page, "Add user", password=ROOT[1])
+    line = ask(page, "Add user", password=ROOT[1], role="root")
     assert "tenure user add --role root root" in line
     expect(page.locator("#users")).to_contain_text("root")
     assert "tenure access enable --observe" in ask(page, "Only observe")

@@ -220,6 +220,24 @@ def schedule_runs_now(shop, name):
     assert shop.call("queues:get", name=name)["queue"]["ready"] == "1"
 
 
+@action("Dismiss missed")
+def missed_ticks_are_dismissed(shop, name):
+    # A full queue keeps a tick overdue, and the pause then misses it.
+    shop.call("queues:configure", queue=name, settings={"jobs_max": 1})
+    shop.call("schedules:put", name=name, calendar="@every 1s", queue=name)
+    until(lambda: int(shop.call("schedules:get", name=name)["schedule"]["late_ms"]) > 1_500, "an overdue tick")
+    shop.call("schedules:pause", name=name)
+    yield details_url("work", "schedule", name)
+    assert not shop.call("schedules:get", name=name)["schedule"]["missed"]
+
+
+@action("Dismiss")
+def crash_is_dismissed(shop, name):
+    shop.call("crashes:report", kind="service", name=name, process="web-1", reason="exit code 3")
+    yield details_url("services", "service", name)
+    assert name not in [crash["name"] for crash in shop.get("crashes")["crashes"]]
+
+
 def unknown_outcome(shop, name):
     traffic.unknown(shop, name, "a scope")
     return details_url("work", "once", f'["a scope","{name}"]')

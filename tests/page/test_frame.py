@@ -153,7 +153,7 @@ def test_what_is_gone_can_be_closed(cluster, browser):
     page = browser.open(
         cluster.url, details_url("work", "job", "1-1"), browser.context(viewport={"width": 390, "height": 844})
     )
-    expect(page.locator("#open")).to_contain_text("Not found: job `1-1` does not exist.")
+    expect(page.locator("#open")).to_contain_text("Not found: job 1-1 does not exist.")
     expect(page.locator("#open")).not_to_contain_text("Nothing was changed")
     page.get_by_role("link", name="Close the details").click()
     expect(page.locator("#list")).to_contain_text("Schedules")
@@ -262,7 +262,7 @@ def test_a_refusal_says_why_and_what_now(person, cluster):
     page.locator("#field-reason").fill("it hangs")
     page.locator("dialog button[type=submit]").click()
     alert = page.get_by_role("dialog").get_by_role("alert")
-    expect(alert).to_contain_text(f"token {grant['token']} of lock `refused` is stale")
+    expect(alert).to_contain_text(f"token {grant['token']} of lock refused is stale")
     expect(alert).to_contain_text("Nothing was changed.")
     close_dialog(page)
     assert cluster.call("locks:get", name="refused")["lock"]["holders"][0]["token"] == other["token"]

@@ -162,11 +162,15 @@ def test_a_lost_response_is_retried_in_another_dialog(cluster, person):
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("It is safe to try again")
     # Escape closes the dialog, but not the details.
     page.keyboard.press("Escape")
-    for capacity in ("6", "11"):
-        closed(page)
-        add()
-        closed(page)
-        assert cluster.call("pools:get", name="anew")["pool"]["capacity"] == capacity
+    closed(page)
+    add()
+    expect(page.get_by_role("dialog").get_by_role("status")).to_contain_text("your earlier request had gone through")
+    close_dialog(page)
+    assert cluster.call("pools:get", name="anew")["pool"]["capacity"] == "6"
+
+    add()
+    closed(page)
+    assert cluster.call("pools:get", name="anew")["pool"]["capacity"] == "11"
 
 
 def test_two_people_decide_about_one_request(cluster, person, browser):
@@ -184,7 +188,7 @@ def test_two_people_decide_about_one_request(cluster, person, browser):
         closed(pages[0])
         submit(pages[1])
         alert = pages[1].get_by_role("dialog").get_by_role("alert")
-        expect(alert).to_have_text(f"Too late: `two-{state}` is now {state}. Nothing was changed.")
+        expect(alert).to_have_text(f"Too late: two-{state} is now {state}. Nothing was changed.")
         assert cluster.call("idempotency:get", scope="a scope", key=f"two-{state}")["record"]["state"] == state
 
 

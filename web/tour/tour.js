@@ -1,4 +1,5 @@
 // The tour: lists the stories, runs one, and displays the diagrams that the server streams for it.
+// Its quiz asks for a prediction first, and then offers the story as the experiment.
 //
 // This is a plain script, because a browser sends `Origin` for a module, and a member behind a
 // proxy may refuse that.
@@ -46,9 +47,23 @@ function contents(groups) {
       "Each story runs for real: first without the mechanism that prevents the failure, then with it. ",
       "It has a temporary member of its own, and never touches your data.",
     ),
-    element("p", {}, withCode("To test yourself, `tenure tour --quiz` asks ten questions in a terminal.")),
+    element("p", {}, element("a", { href: "#quiz" }, "Test yourself with ten questions"), "."),
     element("div", { class: "groups" }, groups.map(group)),
   ];
+}
+
+/**
+ * Aims a command at the member that serves this page. Its address behind a proxy is not known, so
+ * the user's own settings choose it then. `tenure tour --serve` is no member.
+ *
+ * @param {string} text
+ */
+function forThisMember(text) {
+  if (!location.pathname.endsWith("/tour/")) return text;
+
+  const address = location.protocol === "https:" ? location.origin : location.host;
+  const flag = location.pathname === "/tour/" ? ` --endpoints ${address}` : "";
+  return text.replace(/(?<=^tenure) --endpoints \S+/, () => flag);
 }
 
 /** A button that copies a command when clicked. */
@@ -71,7 +86,7 @@ function rule(story, next) {
     element("h2", {}, "The rule"),
     element("p", { class: "lead" }, withCode(story.rule)),
     element("h3", {}, "Try it"),
-    story.commands.map(command),
+    story.commands.map(forThisMember).map(command),
     story.code && [element("h3", {}, `In ${story.language}`), element("pre", {}, story.code)],
     next && element("p", { class: "next" }, "Next: ", link(next, next.title)),
   );
@@ -88,6 +103,7 @@ function addAct(parent, act) {
   // Keep the lane names visible while the diagram scrolls.
   const pinNames = () => {
     const picture = diagram.firstChild;
+    if (!picture) return;
     const shift = (diagram.scrollLeft * picture.viewBox.baseVal.width) / picture.clientWidth;
     picture.querySelector(".names").setAttribute("transform", `translate(${shift || 0})`);
   };
@@ -96,7 +112,10 @@ function addAct(parent, act) {
     if (ending) {
       const numbers = ending.numbers.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]);
       const says = element("p", { class: `state ${ending.damage ? "wrong" : "done"}`, role: "status" }, ending.says);
-      if (diagram.scrollLeft) section.append(element("small", {}, "Scroll the picture back to see its beginning."));
+      // The diagram has followed the newest step, but a reader begins at the first.
+      if (diagram.scrollLeft) section.append(element("small", {}, "Scroll the picture sideways to see the rest."));
+      diagram.scrollLeft = 0;
+      pinNames();
       section.append(says, element("dl", { class: "facts" }, numbers));
       return section.append(element("details", {}, element("summary", {}, "The steps as text"), steps));
     }
@@ -129,8 +148,9 @@ async function* events(story, signal, status) {
   }
 }
 
-function chapter(story, group, next) {
-  const button = element("button", { class: "main" }, "Run the story");
+/** The button that runs a story, and the place of its acts. */
+function player(story, label, next) {
+  const button = element("button", { class: "main" }, label);
   const status = element("p", { role: "status" });
   const acts = element("div", {});
   const run = async () => {
@@ -163,35 +183,122 @@ function chapter(story, group, next) {
   };
   button.onclick = run;
   if (clicked === story) run();
+  return [element("div", { class: "controls" }, button, status), acts];
+}
+
+function chapter(story, group, next) {
   return [
     element("p", { class: "quiet" }, group.title),
     element("h1", { tabindex: -1 }, story.title),
     element("p", { class: "subtitle" }, story.subtitle),
     element("p", { class: "lead" }, withCode(story.intro)),
-    element("div", { class: "controls" }, button, status),
-    acts,
+    ...player(story, "Run the story", next),
   ];
 }
 
-function show(groups) {
+// ---- The quiz ----
+
+/** The choice for each question so far. They last while the reader looks at a story. */
+let answers = [];
+
+/** Shows the question with this index, or the score after the last one. */
+function showQuiz(book, at) {
   running.abort();
-  const stories = groups.flatMap((group) => group.stories);
+  display(at < book.questions.length ? question(book, at) : score(book), "Quiz");
+}
+
+function question(book, at) {
+  const { questions } = book;
+  const { question, choices, correct, explanation, story: name } = questions[at];
+  const story = book.stories.find((story) => story.name === name);
+  const answer = element("div", {});
+
+  const choose = (chosen) => {
+    answers[at] = chosen;
+    buttons.forEach((button) => (button.disabled = true));
+    buttons[chosen].className = "wrong";
+    buttons[correct].className = "right";
+
+    const isRight = chosen === correct;
+    const text = isRight ? "Right." : `The right answer is: ${choices[correct]}`;
+    const verdict = element("p", { class: `state ${isRight ? "done" : "wrong"}`, tabindex: -1 }, text);
+    const next = element("button", {}, at + 1 < questions.length ? "Next question" : "Show my score");
+    next.onclick = () => showQuiz(book, at + 1);
+
+    const [controls, acts] = player(story, "Run the experiment");
+    controls.firstChild.after(next);
+    answer.append(verdict, element("p", { class: "lead" }, withCode(explanation)), controls, acts);
+    verdict.focus();
+  };
+  const buttons = choices.map((text, index) => {
+    const button = element("button", {}, text);
+    button.onclick = () => choose(index);
+    return button;
+  });
+
+  return [
+    element("p", { class: "quiet" }, `Question ${at + 1} of ${questions.length}`),
+    element("h1", { class: "question", tabindex: -1 }, question),
+    element("div", { class: "choices" }, buttons),
+    answer,
+  ];
+}
+
+function score(book) {
+  const { questions, stories } = book;
+  const missed = questions.filter(({ correct }, at) => answers[at] !== correct);
+  const item = ({ question, story: name }) => {
+    const story = stories.find((story) => story.name === name);
+    return element("li", {}, question, " ", link(story, story.title));
+  };
+
+  const again = element("button", { class: "main" }, "Start again");
+  again.onclick = () => {
+    answers = [];
+    showQuiz(book, 0);
+  };
+
+  const review = [
+    element("h2", {}, "These stories explain the rest"),
+    element("ul", { class: "missed" }, missed.map(item)),
+  ];
+  return [
+    element("p", { class: "quiet" }, "Your score"),
+    element("h1", { tabindex: -1 }, `${questions.length - missed.length} of ${questions.length} were right.`),
+    ...(missed.length ? review : []),
+    element("div", { class: "controls" }, again),
+  ];
+}
+
+// ---- The page ----
+
+function display(parts, title) {
+  main.replaceChildren(...parts);
+  document.title = `${title} · Tenure`;
+  scrollTo(0, 0);
+  main.querySelector("h1").focus({ preventScroll: true });
+}
+
+function show(book) {
+  running.abort();
+  const { groups, stories } = book;
   const at = stories.findIndex((story) => `#${story.name}` === location.hash);
   const story = stories[at];
   const group = groups.find((group) => group.stories.includes(story));
-  main.replaceChildren(...(story ? chapter(story, group, stories[at + 1]) : contents(groups)));
-  document.title = `${story?.title ?? "Tour"} · Tenure`;
+
+  if (location.hash === "#quiz") showQuiz(book, answers.length);
+  else if (story) display(chapter(story, group, stories[at + 1]), story.title);
+  else display(contents(groups), "Tour");
   clicked = null;
-  scrollTo(0, 0);
-  main.querySelector("h1").focus({ preventScroll: true });
 }
 
 fetch("./stories.json")
   .then((response) => response.json())
   .then(
-    (groups) => {
-      addEventListener("hashchange", () => show(groups));
-      show(groups);
+    ({ groups, questions }) => {
+      const book = { groups, questions, stories: groups.flatMap((group) => group.stories) };
+      addEventListener("hashchange", () => show(book));
+      show(book);
     },
     () => main.append("The stories could not be loaded. Reload the page."),
   );
