@@ -1,10 +1,10 @@
 """Draws the charts of docs/operating/performance.md from the benchmark output in docs/operating/performance.
 
 A chart is a list of comparisons: a title, a unit, and each server's result. The same numbers become
-the chart's alternative text in the page. The tables of jobs and the README's chart come from here too.
+the chart's alternative text in the page. The table of jobs comes from here too.
 
 A bar is the median of its rounds, and a line shows their range.
-A peer whose range overlaps Tenure's is *level* with it.
+A peer whose range overlaps Tenure's is marked as about equal.
 """
 
 import collections
@@ -39,7 +39,6 @@ JOB_WORKS = [
     "time to start",
 ]
 # The headings of the two tables of jobs.
-SPEED, EFFICIENCY = "Speed", "Work per CPU second"
 STEP_WORKS = ["three steps, 50 slots", "three steps, 1 slot"]
 # The columns of a round in jobs.txt, after its labels.
 JOBS_PER_SECOND, JOBS_PER_CPU_SECOND, DELAY_MS, SECONDS = 0, 3, 4, 5
@@ -77,8 +76,7 @@ def bar(server, rounds):
     return Bar(server, statistics.median(rounds), rounds if len(rounds) > 1 else ())
 
 
-def is_level(ours, theirs):
-    """Whether the ranges of two bars overlap."""
+def ranges_overlap(ours, theirs):
     if not (ours.rounds and theirs.rounds):
         return False
     return min(ours.rounds) <= max(theirs.rounds) and min(theirs.rounds) <= max(ours.rounds)
@@ -152,28 +150,22 @@ def workers(language, column):
     return [job_bar(it.split()[0], "100 slots", language, it, column) for it in systems]
 
 
-def jobs_cell(metric, work, language, peer):
-    """Tenure's advantage over a peer. A loss is bold."""
+def jobs_cell(work, language, peer):
+    """Tenure's speed as a multiple of a peer's."""
     label = f"{peer}, not replicated" if work == THREE_MEMBERS else peer
-    [[*_, speed_ratio, cpu_ratio]] = rows("jobs", work, language, label)
-    if metric == SPEED:
-        ratio = numbers(speed_ratio)[0]
-        column = DELAY_MS if work == "time to start" else JOBS_PER_SECOND
-    else:
-        ratio = numbers(cpu_ratio)[0]
-        column = JOBS_PER_CPU_SECOND
+    [[*_, speed_ratio, _]] = rows("jobs", work, language, label)
+    ratio = numbers(speed_ratio)[0]
+    column = DELAY_MS if work == "time to start" else JOBS_PER_SECOND
 
     text = f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
     ours, theirs = (bar(it, job_rounds(work, language, it, column)) for it in ("Tenure", peer))
-    if is_level(ours, theirs):
-        return f"level&nbsp;({text})"
-    return f"**{text}**" if ratio < 1 else text
+    return f"≈&nbsp;{text}" if ranges_overlap(ours, theirs) else text
 
 
-def jobs_table(metric):
+def jobs_table():
     columns = [(language, peer) for language, peers in QUEUES.items() for peer in peers]
-    lines = [[metric, *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
-    lines += [[work, *(jobs_cell(metric, work, *it) for it in columns)] for work in JOB_WORKS]
+    lines = [["Speed", *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
+    lines += [[work, *(jobs_cell(work, *it) for it in columns)] for work in JOB_WORKS]
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
@@ -303,10 +295,10 @@ def range_line(left, right, y):
     return f'<path d="M{left} {y + 4}v7m0 -3.5H{right}m0 -3.5v7" class="range"/>'
 
 
-def verdict(it, bars):
+def verdict(it, bars, mark):
     """What follows a bar's number. The first bar is Tenure's."""
     is_peer = not it.server.startswith("Tenure")
-    return " level" if is_peer and is_level(bars[0], it) else ""
+    return mark if is_peer and ranges_overlap(bars[0], it) else ""
 
 
 def svg(comparisons):
@@ -325,7 +317,7 @@ def svg(comparisons):
             lines.append(
                 f'<text x="14" y="{y + 12}">{it.server}</text>'
                 f'<rect x="{BAR_LEFT}" y="{y}" width="{width}" height="15" rx="2" class="{kind}"/>'
-                f'<text x="{label_x}" y="{y + 12}">{number(it.value)}{verdict(it, bars)}</text>'
+                f'<text x="{label_x}" y="{y + 12}">{number(it.value)}{verdict(it, bars, " ≈")}</text>'
             )
             if it.rounds:
                 lines.append(range_line(BAR_LEFT + min(round_widths), BAR_LEFT + max(round_widths), y))
@@ -340,7 +332,7 @@ def svg(comparisons):
 
 def bar_text(it, bars):
     spread = f" ({number(min(it.rounds))} to {number(max(it.rounds))})" if it.rounds else ""
-    return f"{it.server} {number(it.value)}{spread}{verdict(it, bars)}"
+    return f"{it.server} {number(it.value)}{spread}{verdict(it, bars, ' about equal')}"
 
 
 def description(title, unit, bars):
@@ -361,8 +353,7 @@ def with_description(page, file, comparisons):
 def files():
     """Yields the path of each file, relative to `docs`, and its text."""
     page = (DOCS / "performance.md").read_text()
-    for metric in SPEED, EFFICIENCY:
-        page = replace_once(rf"\| {metric} \|.*\n(\|.*\n)*", jobs_table(metric), page)
+    page = replace_once(r"\| Speed \|.*\n(\|.*\n)*", jobs_table(), page)
 
     for name, comparisons in charts():
         # Two pictures fit side by side on a wide screen, and wrap on a phone.

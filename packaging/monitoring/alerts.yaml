@@ -47,7 +47,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The leader of {{ $labels.job }} has changed more than five times in 15 minutes."
-          runbook_url: docs/operating/time.md#timeouts
+          runbook_url: docs/operating/start.md#timeouts
       - alert: TenureFirstStartWaits
         expr: max without (instance, pod) (tenure_health_problems{kind="FIRST_START"}) > 0
         for: 5m
@@ -103,28 +103,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of a member of {{ $labels.job }} is nearly full."
-          runbook_url: docs/operating/disks.md#full-disk
+          runbook_url: docs/operating/health.md#full-disk
       - alert: TenureDiskFull
         expr: max without (instance, pod) (tenure_health_problems{kind=~"NOSPACE|NOSPACE_RECORDS"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "The disk of a member of {{ $labels.job }} is full."
-          runbook_url: docs/operating/disks.md#full-disk
+          runbook_url: docs/operating/health.md#full-disk
       - alert: TenureDiskSlow
         expr: max without (instance, pod) (tenure_health_problems{kind=~"SLOW_DISK|STALLED"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} waits for its disk ({{ $labels.kind }})."
-          runbook_url: docs/operating/disks.md#slow-disk
+          runbook_url: docs/operating/health.md#slow-disk
       - alert: TenureLogIncomplete
         expr: max without (instance, pod) (tenure_health_problems{kind="LOG_INCOMPLETE"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} has cut off the end of its log, and has not recovered."
-          runbook_url: docs/operating/disks.md#torn-log
+          runbook_url: docs/operating/health.md#torn-log
       - alert: TenureCertificateExpiring
         expr: max without (instance, pod) (tenure_health_problems{kind="CERT_EXPIRING"}) > 0
         for: 10m
@@ -182,21 +182,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has lost writes that its backup has, so new work waits."
-          runbook_url: docs/operating/restore.md#if-the-disks-went-back
+          runbook_url: docs/operating/repair.md#if-the-disks-went-back
       - alert: TenureBackupForked
         expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_FORKED"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "A backup has writes that {{ $labels.job }} lacks. Finished work may run again."
-          runbook_url: docs/operating/backup.md#two-histories
+          runbook_url: docs/operating/repair.md#two-histories
       - alert: TenureOldClusterServes
         expr: max without (instance, pod) (tenure_health_problems{kind="OLD_CLUSTER"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "A restored copy of {{ $labels.job }} refuses writes, because the old cluster has served again."
-          runbook_url: docs/operating/restore.md#if-the-old-cluster-serves-first
+          runbook_url: docs/operating/repair.md#if-the-old-cluster-serves-first
       - alert: TenureSettling
         expr: max without (instance, pod) (tenure_health_problems{kind="SETTLING"}) > 0
         for: 15m
@@ -242,28 +242,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The state of {{ $labels.job }} is close to its memory limit."
-          runbook_url: docs/operating/memory.md#full-memory
+          runbook_url: docs/operating/health.md#full-memory
       - alert: TenureMemoryFullSoon
         expr: min without (instance, pod) (tenure_memory_full_in_seconds and tenure_memory_level > 0) < 3600
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The memory of {{ $labels.job }} will be full in {{ $value | humanizeDuration }}."
-          runbook_url: docs/operating/memory.md#full-memory
+          runbook_url: docs/operating/health.md#full-memory
       - alert: TenureMemoryFull
         expr: max without (instance, pod) (tenure_health_problems{kind=~"MEMORY_DATA_REFUSED|MEMORY_FULL"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses writes for lack of memory ({{ $labels.kind }})."
-          runbook_url: docs/operating/memory.md#full-memory
+          runbook_url: docs/operating/health.md#full-memory
       - alert: TenureRequestIdsFull
         expr: max without (instance, pod) (tenure_health_problems{kind="REQUEST_IDS_FULL"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses requests with new ids, because it remembers too many."
-          runbook_url: docs/operating/memory.md#request-ids
+          runbook_url: docs/operating/health.md#request-ids
       - alert: TenureBuffersFull
         expr: sum without (kind) (rate(tenure_buffer_refused_total[5m])) > 0
         for: 10m
@@ -356,6 +356,13 @@ groups:
         annotations:
           summary: "{{ $value }} idempotency records in {{ $labels.job }} need a decision: their work may or may not have run."
           runbook_url: docs/operating/applications.md#unknown-outcomes
+      - alert: TenureCrashed
+        expr: max without (instance, pod) (tenure_crashed) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} {{ $labels.kind }}s in {{ $labels.job }} have no process left, because their last one has crashed."
+          runbook_url: docs/operating/applications.md#crashes
   - name: tenure-relay
     rules:
       # One ready relay is enough. A relay that has vanished from Prometheus counts for a day, and

@@ -2,7 +2,7 @@ package main
 
 import "regexp"
 
-// exceptions lists the tests that may fail, and why. COMPAT.md has the same list.
+// exceptions lists the tests that may fail, and why.
 var exceptions = []struct {
 	name   *regexp.Regexp
 	reason string
