@@ -48,10 +48,14 @@ def test_the_first_cluster_of_the_manual_returns_with_its_usual_units(tmp_path, 
         text = text.replace("--name n0", f"--name {own.name}").replace("/var/lib/tenure", own.data)
         return text.replace("/backup/tenure", backup.data)
 
+    def is_serving():
+        report = shell(f"{variables}\n{status} || true")
+        return "3 of 3 voters up" in report and not re.search("NO MAJORITY|WRITES REFUSED", report)
+
     def start_units():
         for unit in units:
             unit.start(wait=False)
-        until(lambda: "3 of 3 voters up" in shell(f"{variables}\n{status} || true"), "three voters")
+        until(is_serving, "three voters that accept writes")
 
     start, connect = blocks("start.md", "## Three members")
     make_secret, serve = start.splitlines()
@@ -67,6 +71,9 @@ def test_the_first_cluster_of_the_manual_returns_with_its_usual_units(tmp_path, 
     backup.follow(*units, flags=["--cacert=ca.crt", "--cert=admin.crt", "--key=admin.key"])
     backup.await_log("is verified")
     backup.kill()
+    _, check_backup = blocks("backup.md", "## Back up")
+    assert "verified" in shell(localized(check_backup))
+
     for unit in units:
         unit.kill()
         shutil.rmtree(unit.data)
@@ -77,6 +84,9 @@ def test_the_first_cluster_of_the_manual_returns_with_its_usual_units(tmp_path, 
     start_units()
     shell(pay)
     assert (tmp_path / "payments").read_text() == "paid\n"
+
+    [find] = blocks("applications.md", "## What happened to an order")
+    assert "order-1" in shell(f"{variables}\n{find.replace('order-10004', 'order-1')}")
 
     repair, resume = blocks("restore.md", "## Compare, and resume")
     shell(f"{variables}\ntenure pool create concert 10\n{repair}\n{resume}")
