@@ -6,12 +6,43 @@ import { may } from "./permissions.js";
 import { UNKNOWN, isStep, recordLabel } from "./records.js";
 import { ApiError, change, get } from "./server.js";
 
+/**
+ * An idempotency record, as far as a decision needs it.
+ *
+ * @typedef {object} KeyRecord
+ * @property {string} scope
+ * @property {string} key
+ * @property {string} state
+ * @property {string} attempt
+ * @property {boolean} [webhook]
+ * @property {{ algorithm: string }} [fingerprint]
+ * @property {{ name: string, job_id: string, queue: string }} [step]
+ */
+
+/**
+ * What the user has entered in a decision's dialog.
+ *
+ * @typedef {object} Input
+ * @property {string} [body]
+ * @property {string} [media]
+ * @property {boolean} [isText]
+ * @property {string} [status]
+ * @property {string} [type]
+ * @property {string} [code]
+ */
+
+/** @typedef {"complete" | "release" | "fail"} Decision */
+
 const JSON_TYPE = "application/json";
 const TEXT_TYPE = "text/plain; charset=utf-8";
 
-/** Whether the gate or a middleware replays the record's result as an HTTP response. */
+/**
+ * Whether the gate or a middleware replays the record's result as an HTTP response.
+ *
+ * @param {KeyRecord} record
+ */
 const isRequest = ({ scope, fingerprint, webhook }) =>
-  scope.startsWith("gate ") || webhook || fingerprint?.algorithm.startsWith("sha256-http");
+  Boolean(scope.startsWith("gate ") || webhook || fingerprint?.algorithm.startsWith("sha256-http"));
 
 /** @param {string} text */
 function isJson(text) {
@@ -26,7 +57,7 @@ function isJson(text) {
 /**
  * The content type that makes later callers get the same kind of value as from the work itself.
  *
- * @param {{ body?: string, media?: string, isText?: boolean }} input
+ * @param {Input} input
  * @param {boolean} isResponse
  */
 function contentType({ body = "", media, isText }, isResponse) {
@@ -40,7 +71,7 @@ function contentType({ body = "", media, isText }, isResponse) {
 /**
  * Refuses a result that looks like JSON but is not, because its callers would get a string.
  *
- * @param {{ body?: string, media?: string, isText?: boolean }} input
+ * @param {Input} input
  */
 function checkResult({ body = "", media, isText }) {
   const isMeantAsJson = media ? media.includes("json") : !isText && /^\s*[[{]/.test(body);
@@ -60,11 +91,18 @@ const RESPONSE_FIELDS = {
   media: { label: "Content type", required: false, hint: `If empty: ${JSON_TYPE} for JSON, and otherwise text/plain.` },
 };
 
-/** The field of a reconcile request for what the user has entered. */
+/**
+ * The field of a reconcile request for what the user has entered.
+ *
+ * @param {Decision} decision
+ * @param {Input} input
+ * @param {KeyRecord} record
+ */
 function decisionField(decision, input, record) {
   if (decision === "release") return true;
 
   const { body, type, code, status } = input;
+  /** @param {Record<string, string | undefined>} headers */
   const withValues = (headers) => Object.entries(headers).flatMap(([name, value]) => (value ? { name, value } : []));
   if (decision === "fail") return { status: 1, body, headers: withValues({ "Error-Type": type, "Error-Code": code }) };
 
@@ -72,6 +110,11 @@ function decisionField(decision, input, record) {
   return { status: Number(status ?? 0), body, headers };
 }
 
+/**
+ * @param {Decision} decision
+ * @param {Input} input
+ * @param {KeyRecord} record
+ */
 function decisionFlags(decision, input, record) {
   const media = decision === "complete" && contentType(input, isRequest(record));
   const flags = {
@@ -96,7 +139,12 @@ export async function needsRetry({ job_id: id }) {
 
 const STILL_DEAD = "Its job is dead, and still needs a retry afterwards.";
 
-/** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
+/**
+ * The buttons that decide an unknown outcome. Only a record's details offer to delete it.
+ *
+ * @param {KeyRecord} record
+ * @param {{ mayForget?: boolean, needsRetry?: boolean }} options
+ */
 export function decisions(record, { mayForget, needsRetry: isJobDead } = {}) {
   const { scope, key, attempt, step } = record;
   const label = recordLabel(record);
@@ -111,9 +159,19 @@ export function decisions(record, { mayForget, needsRetry: isJobDead } = {}) {
     throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
   };
 
+  /**
+   * @param {string} text
+   * @param {Decision} decision
+   * @param {{ description: string, fields?: object }} dialog
+   */
   const reconcile = (text, decision, { description, fields }) => {
-    const message = (input) => ({ scope, key, attempt, [decision]: decisionField(decision, input, record) });
-    const resultFlags = (input) => decisionFlags(decision, input, record);
+    const message = (/** @type {Input} */ input) => ({
+      scope,
+      key,
+      attempt,
+      [decision]: decisionField(decision, input, record),
+    });
+    const resultFlags = (/** @type {Input} */ input) => decisionFlags(decision, input, record);
 
     return button(text, {
       title: `${label}: ${text.toLowerCase()}?`,
@@ -124,13 +182,14 @@ export function decisions(record, { mayForget, needsRetry: isJobDead } = {}) {
       name: scope,
       isPermitted,
       call: "idempotency:reconcile",
-      async send(input) {
+      async send(/** @type {Input} */ input) {
         if (decision === "complete") checkResult(input);
         await change("idempotency:reconcile", message(input));
         return step && needsRetry(step);
       },
-      done: (isDead) => isDead && ["Decided. Job ", link("job", step.job_id), " is dead, and still needs a retry."],
-      shell: (input) =>
+      done: (/** @type {boolean} */ isDead) =>
+        isDead && ["Decided. Job ", link("job", step?.job_id), " is dead, and still needs a retry."],
+      shell: (/** @type {Input} */ input) =>
         step
           ? command(
               "job reconcile",
@@ -178,8 +237,9 @@ export function decisions(record, { mayForget, needsRetry: isJobDead } = {}) {
         precondition,
         name: scope,
         call: "idempotency:delete",
-        message: ({ reason }) => ({ scope, key, attempt, reason }),
-        shell: ({ reason }) => command("once delete", [...flags, "--reason", reason || "…"], [key]),
+        message: (/** @type {{ reason: string }} */ { reason }) => ({ scope, key, attempt, reason }),
+        shell: (/** @type {{ reason: string }} */ { reason }) =>
+          command("once delete", [...flags, "--reason", reason || "…"], [key]),
       }),
   );
 }

@@ -308,6 +308,9 @@ function missingPermission(call, name, kind = CHANGED[call.split(":")[0]]) {
  * If the user lacks the permission for the object's `name`, the button explains which one is
  * missing. `kind` is the kind of that permission, if the call does not imply it. `isPermitted` says
  * that another permission covers the call.
+ *
+ * @param {string} text
+ * @param {Record<string, any>} options
  */
 export function button(text, { isReady = () => true, name, kind, isPermitted, dialog, ...options }) {
   const permission = !isPermitted && missingPermission(options.call, name, kind);

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        task: [test --all, advisories, proof crates, proof arm64]
+        task: [test --all, advisories, proof latency, proof crates, proof arm64]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -65,7 +65,7 @@ jobs:
             --command "SELECT citus_add_node('127.0.0.1', 9701)" \
             --command "SELECT citus_add_node('127.0.0.1', 9702)"
       - run: cargo xtask store
-      - run: cargo xtask proof store/faults
+      - run: cargo xtask store --long
 
   fuzz:
     runs-on: ubuntu-24.04

@@ -9,17 +9,17 @@ use crate::tools;
 /// How often `speed` repeats each measurement. The charts show the median and the range.
 const ROUNDS: usize = 3;
 
-pub(crate) const BENCH: Suite = suite("bench", &[GO], "", compare_with_etcd);
-
-pub(crate) const PROOFS: &[Suite] = &[
+pub(crate) const BENCHMARKS: &[Suite] = &[
+    suite("etcd", &[GO], "", compare_with_etcd),
+    crate::etcd::UPGRADE.named("backup").with_args("-backup -duration 1m"),
+    suite("costs", &[PYTHON, NODE, GO, POSTGRESQL], "", costs),
     suite("records", &[], "", |t, args| measure(t, "records", args)),
     suite("waits", &[], "", |t, args| measure(t, "waits", args)),
     suite("outbox", &[PYTHON, POSTGRESQL], "", |t, args| {
         let python = tools::own_python(t)? + "/bin/python";
         crate::clients::with_member(t, "")?.run(&python, "tests/outbox/proof.py", args)
     }),
-    crate::dist::STORE_FAULTS,
-    suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
+    suite("store", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
     suite("dbos", &[PYTHON, POSTGRESQL], "", |t, args| {
         let (server, args) = tools::chosen_server(t, args)?;
         t.with("TENURE", &server).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
@@ -52,6 +52,18 @@ fn in_rounds(round: impl Fn() -> Result) -> Result {
 
 fn compare_with_etcd(t: &Runner, args: &[&str]) -> Result {
     measure(t, "compare", &[args, &["--etcd", &tools::etcd(t)?]].concat())
+}
+
+/// Times each feature through each interface.
+fn costs(t: &Runner, args: &[&str]) -> Result {
+    let rust = tools::release(t, "tenure-bench")?;
+    let (server, args) = tools::chosen_server(t, args)?;
+    let python = tools::own_python(t)? + "/bin/python";
+    let go = tools::build_go(t, "clients/go", "./cmd/costs", "go-costs")?;
+    crate::clients::build_typescript(t)?;
+
+    let t = t.with("TENURE", &server).with("TENURE_BENCH", &rust).with("GO_COSTS", &go);
+    t.with("PYTHONPATH", "tests:tests/store").run(&python, "tests/benchmarks/costs/run.py", args)
 }
 
 /// Compares our workers with other job queues, and with Restate and DBOS.

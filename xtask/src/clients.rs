@@ -1,40 +1,14 @@
 //! Test suites for this repository's clients and its web page.
 
 use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON};
-use crate::run::{Result, Runner, is_update, once, search_path};
+use crate::run::{Result, Runner, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
-
-/// Checks the format and the lints of all Python, TypeScript and JavaScript. `UPDATE=1` fixes what
-/// the tools can.
-pub(crate) const LINT: [Suite; 2] = [
-    suite("lint/python", &[PYTHON], "", |t, args| {
-        let ruff = tools::ruff(t)?;
-        let [check, format] =
-            if is_update() { ["check --fix", "format"] } else { ["check", "format --check"] };
-        t.run(&ruff, check, args).and(t.run(&ruff, format, args))
-    }),
-    suite("lint/javascript", &[NODE], "", |t, args| {
-        let biome = tools::node_modules(t, "clients/typescript")? + "/.bin/biome";
-        t.run(
-            &biome,
-            if is_update() {
-                "check --write --error-on-warnings"
-            } else {
-                "ci --error-on-warnings"
-            },
-            args,
-        )
-    }),
-];
 
 /// The web page's tests. Two pytest processes split the test files, because the tests mostly wait
 /// for browsers and servers.
 pub(crate) const PAGE: Suite =
     suite("page", &[PYTHON, CHROMIUM, NGINX, OPENSSL], "-n 2 --dist loadfile", page).wanting(&[IP]);
-
-pub(crate) const PAGE_PROOF: Suite =
-    PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]);
 
 pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "", |t, args| {
     let t = with_member(t, "clients/go")?;
@@ -59,28 +33,15 @@ pub(crate) const HANDLERS: Suite = suite(
     |t, args| conformance(t, &[&["-generate"], args].concat()),
 );
 
-pub(crate) const HANDLERS_PROOF: Suite =
-    HANDLERS.named("handlers").with_args("-seeds 20 -parallel 3");
-
 pub(crate) const REPLICAS: Suite =
     suite("own-clients/replicas", &[GO, PYTHON, NODE], "", |t, args| {
         conformance(t, &[&["-replicas"], args].concat())
     });
 
-pub(crate) const REPLICAS_PROOF: Suite = REPLICAS
-    .named("replicas")
-    .with_args("-rounds 5")
-    .with_environment(&[("TENURE_TIME_LIMITS", "1")]);
-
 pub(crate) const DISCOVERY: Suite =
     suite("own-clients/discovery", &[GO, PYTHON, NODE], "", |t, args| {
         conformance(t, &[&["-discovery"], args].concat())
     });
-
-pub(crate) const DISCOVERY_PROOF: Suite = DISCOVERY
-    .named("discovery")
-    .with_args("-rounds 5")
-    .with_environment(&[("TENURE_TIME_LIMITS", "1")]);
 
 pub(crate) const PYTHON_CLIENT: Suite =
     suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
@@ -163,6 +124,13 @@ pub(crate) const OWN: &[Suite] = &[
     BILLING,
     PAYOUTS,
     PRICING,
+];
+
+pub(crate) const LONG: &[Suite] = &[
+    PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]),
+    HANDLERS.with_args("-seeds 20 -parallel 3"),
+    REPLICAS.with_args("-rounds 5").with_environment(&[("TENURE_TIME_LIMITS", "1")]),
+    DISCOVERY.with_args("-rounds 5").with_environment(&[("TENURE_TIME_LIMITS", "1")]),
 ];
 
 fn page(t: &Runner, args: &[&str]) -> Result {

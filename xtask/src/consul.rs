@@ -20,7 +20,7 @@ pub(crate) const PROMISES: Suite = suite(
 /// The suites that need neither the real Consul nor an application.
 pub(crate) const TESTS: &[Suite] = &[GO_CLIENT, PROMISES];
 
-pub(crate) const PROOFS: &[Suite] = &[
+pub(crate) const LONG: &[Suite] = &[
     GO_CLIENT.with_environment(&[("SLOW", "1")]),
     PROMISES.with_environment(&[("SLOW", "1")]),
     suite("consul/locks", &[PYTHON, GO], "-n 3 test_locks.py", |t, args| {
@@ -65,14 +65,11 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("consul/move", &[PYTHON, GO], "", |t, args| {
         with_consul(t)?.run("python3", "move.py", args)
     }),
-    suite("consul/load", &[GO], "", |t, args| {
-        with_consul(t)?.with("TENURE", &tools::release(t, "tenure")?).run(
-            "go",
-            "run -C load .",
-            args,
-        )
-    }),
 ];
+
+pub(crate) const BENCHMARKS: &[Suite] = &[suite("consul/load", &[GO], "", |t, args| {
+    with_consul(t)?.with("TENURE", &tools::release(t, "tenure")?).run("go", "run -C load .", args)
+})];
 
 fn pytest(t: &Runner, args: &[&str]) -> Result {
     t.run(&tools::python_consul(t)?, "-q --disable-warnings", args)

@@ -109,14 +109,9 @@ pub(crate) const STORE_SAMPLE: Suite =
     STORE.needing(&[PYTHON, POSTGRESQL]).with_args("test_sample.py");
 
 /// Counts double charges while the record store is turned on, killed, failed over and rebalanced.
-pub(crate) const STORE_FAULTS: Suite =
-    suite("store/faults", &[PYTHON, POSTGRESQL], "", |t, args| {
-        with_member(t, "")?.run(
-            &(tools::own_python(t)? + "/bin/python"),
-            "tests/store/proof.py",
-            args,
-        )
-    });
+pub(crate) const STORE_FAULTS: Suite = suite("store", &[PYTHON, POSTGRESQL], "", |t, args| {
+    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/store/proof.py", args)
+});
 
 /// Destroys and restores a cluster for each way to start one.
 pub(crate) const RESTORE: Suite = suite("restore", &[PYTHON], "-n 5", |t, args| {

@@ -49,22 +49,11 @@ pub(crate) const OTHER_CLIENTS: &[Suite] = &[
     }),
 ];
 
-pub(crate) const PROOFS: &[Suite] = &[
-    CLUSTER.named("faults").with_args("-duration 30m"),
-    CLUSTER.named("rejoin").with_args("-rejoin"),
-    UPGRADE.named("backup").with_args("-backup -duration 1m"),
-    suite("payments", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
-        payments(t, &ours(t, "tenure")?, &[&["-payments", "4000", "-rate", "20"], args].concat())
-    }),
-    // Only a debug build can pretend to be the next release. So the members are "upgraded" to the
-    // same build, unless `--tenure FILE` names another one.
-    suite("payments-long", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
-        let old = tools::release(t, "tenure")?;
-        let (new, args) = tools::chosen_server(t, args)?;
-        payments(t, &new, &[&["-payments", "45000", "-rate", "30", "-old", &old], args].concat())
-    }),
-    KILL_LOOP.named("kills").with_args("-rounds 500"),
-    DIFF.named("etcd").with_args("-seeds 1000"),
+pub(crate) const LONG: &[Suite] = &[
+    CLUSTER.named("cluster/faults").with_args("-duration 30m"),
+    CLUSTER.named("cluster/rejoin").with_args("-rejoin"),
+    KILL_LOOP.with_args("-rounds 500"),
+    DIFF.with_args("-seeds 1000"),
     E2E.with_args(""),
     suite("etcd-clients/lag", &[GO, PYTHON, NODE, JAVA], "", |t, _| {
         let clients = [
@@ -84,6 +73,19 @@ pub(crate) const PROOFS: &[Suite] = &[
             .run(&rust(t)?, "")
     }),
     suite("etcd-clients/rust-shipped", &[GO, PROTOC, IP, ROOT], "", shipped_rust_tests),
+];
+
+pub(crate) const PROOFS: &[Suite] = &[
+    suite("payments", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
+        payments(t, &ours(t, "tenure")?, &[&["-payments", "4000", "-rate", "20"], args].concat())
+    }),
+    // Only a debug build can pretend to be the next release. So the members are "upgraded" to the
+    // same build, unless `--tenure FILE` names another one.
+    suite("payments-long", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
+        let old = tools::release(t, "tenure")?;
+        let (new, args) = tools::chosen_server(t, args)?;
+        payments(t, &new, &[&["-payments", "45000", "-rate", "30", "-old", &old], args].concat())
+    }),
     suite("patroni", &[GO, PYTHON, POSTGRESQL], "", |t, args| {
         application(&t.with("PATRONI", &tools::patroni(t)?), "patroni", args)
     }),

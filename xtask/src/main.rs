@@ -2,8 +2,8 @@
 //! builds in a second on a fresh machine.
 //!
 //! Everything is a [`Suite`]: a name, what it needs from the system, and a function that runs
-//! programs. `cargo xtask test`, which CI runs, is a list of them, and so are the proofs. Every run
-//! ends with a table and the line `N passed, M failed`.
+//! programs. `cargo xtask test`, which CI runs, is a list of them, and so are the long forms, the
+//! proofs and the benchmarks. Every run ends with a table and the line `N passed, M failed`.
 
 mod bench;
 mod clients;
@@ -14,6 +14,7 @@ mod frozen;
 mod fuzz;
 mod layers;
 mod links;
+mod lint;
 mod needs;
 mod pgo;
 mod results;
@@ -33,11 +34,13 @@ const USAGE: &str = "\
 Usage: cargo xtask test                 run the first tier of the tests, as CI does; asks before it installs system packages
        cargo xtask test --all           run all suites completely
        cargo xtask SUITE [ARGS]         run one suite, or a group; ARGS replace its default arguments
-       cargo xtask proof NAME [ARGS]    run a test that takes too long for CI
+       cargo xtask SUITE --long [ARGS]  run the form of a suite that takes too long for CI
+       cargo xtask proof NAME [ARGS]    run a test that is in no tier
+       cargo xtask bench NAME [ARGS]    measure a --release build; `--tenure FILE` names another one
 
 Suites:
   format, build     formatting; all programs and tests, compiled with clippy
-  lint              the format and the lints of Python, TypeScript and JavaScript; UPDATE=1 fixes what it can
+  lint              the format, the lints and the types of all code but Rust; UPDATE=1 fixes what it can
   tidy              dead links, missing headers, long comments, imports of higher layers
   deny              licences, bans and sources of every dependency; `--again` even if nothing has changed
   generated         checks that crates/wire, the reference pages and the charts are current; UPDATE=1 rewrites them
@@ -73,47 +76,52 @@ Other tasks:
   smoke             the few tests that also run on macOS; with the path of a binary, takes a lock with it
   workflows         checks .github/workflows with actionlint
   advisories        known vulnerabilities of the dependencies; downloads their database
-  bench             compares everything that etcd can do too with the real etcd
+
+Long forms:
+  rust              `rust/recipes` kills each recipe in the middle; `rust/gate` repeats one request from 500 clients while
+                    the gate is killed; `rust/steps` counts the steps of every call with 100,000 objects of every kind;
+                    `rust/properties` tries twenty new seeds; `rust/macos` tests the code for macOS on Linux
+  sim               2,000 simulated members and 10,000 clusters: an hour or more
+  page              the dashboard with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
+  own-clients       in each client: 2,000 generated `handlers`, three leaders as `replicas`, and `discovery` of three
+                    instances, under kills, deployments and outages: `own-clients/handlers --long -seed 20 -seeds 20`
+  store             the record store under faults; TENURE_TEST_STORE_URL names another database
+  cluster           `cluster/faults`: every fault for half an hour; `cluster/rejoin`: damage to every kind of file
+  kill-loop         500 rounds
+  diff-etcd         1,000 seeds
+  e2e               all of etcd's package `common`
+  etcd-clients      ten rounds with members that lag, the Go client with TLS and users, and the Rust client
+  zookeeper         more seeds and clients, and Kafka, HBase, SolrCloud and ClickHouse while members are killed
+  consul            more clients and applications while members are killed, and the same requests to the real Consul
 
 Proofs:
-  jobs              our workers beside River, BullMQ, Graphile Worker, Dramatiq, Restate and DBOS: `--only steps`
-  recipes           the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
-  gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
-  objects           guarded objects and continuous backups in a real S3 server
-  page              the dashboard with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
-  speed             three rounds beside PostgreSQL, Redis, nginx and etcd: about 35 minutes
-  platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
-  arm64             builds a static program for arm64, and takes a lock with it in QEMU
-  crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives
-  store             the record store under faults, and with ten million keys; TENURE_TEST_STORE_URL names another database
-  records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
-  waits             the memory of 100,000 waiting jobs
-  outbox            the relay beside five million rows that are not due, and a million that are
-  latency           the tests that measure a time, with their limits on it; needs an idle machine
-  properties        the property tests of the state machine, with twenty new seeds
-  fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`
-  frozen            plants incompatible changes in the checkout, and checks that the frozen releases notice each
-  steps             counts the steps of every call, with 100,000 objects of every kind
-  members           2,000 simulated members and 10,000 clusters: an hour or more
-  faults            three real members under every fault, for half an hour
-  rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
-  backup            what a continuous backup costs, and how much is lost with all members
-  handlers          2,000 generated handlers in each client, under deployments, outages and crashes: `-seed 20 -seeds 20`
-  replicas          three leaders in each client, under kills, freezes, deployments and outages, with the time until one leads
-  discovery         a front end in each client follows three instances under kills, deployments and outages
-  followers         what deploying 2,000 instances under 200 followers costs a --release build
   payments          payments with default settings, under faults and a restore, with none charged twice or lost: `-seed 17`
   payments-long     the same for half an hour, with a --release build
-  dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges
-  kills             500 rounds of kill -9 under load by the real etcd client
-  etcd              1,000 seeds of `diff-etcd`
-  e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd
-  etcd-clients      ten rounds of etcd's clients with members that lag, the Go client with TLS and users, and the Rust client
+  latency           the tests that measure a time, with their limits on it; only a miss that repeats is a failure
+  objects           guarded objects and continuous backups in a real S3 server
+  platforms         checks that it compiles for macOS and for Linux on arm64
+  arm64             builds a static program for arm64, and takes a lock with it in QEMU
+  crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives
+  fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`
+  frozen            plants incompatible changes in the checkout, and checks that the frozen releases notice each
   patroni           PostgreSQL under Patroni on three members: switchover, kill -9 of the primary and of the leader
   kubernetes        two API servers of Kubernetes on three members whose leaders are killed; ten minutes to build
   chart             follows the Helm chart's README on a real Kubernetes, while an application pays; needs root
-  zookeeper         more seeds and clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both
-  consul            more clients and applications of Consul while members are killed; the same requests and load on the real one";
+
+Benchmarks:
+  costs             each feature through each interface, beside its floor: `--only once --scale 1.7 --shape prose`
+  speed             three rounds beside PostgreSQL, Redis, nginx and etcd: about 35 minutes
+  etcd              everything that etcd can do too, beside the real etcd
+  zookeeper         the load of ZooKeeper and of Tenure, crowds of clients, and the move of a million znodes
+  consul            the load of Consul and of Tenure
+  jobs              our workers beside River, BullMQ, Graphile Worker, Dramatiq, Restate and DBOS: `--only steps`
+  dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges
+  records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
+  store             the record store with ten million keys; TENURE_TEST_STORE_URL names another database
+  waits             the memory of 100,000 waiting jobs
+  outbox            the relay beside five million rows that are not due, and a million that are
+  backup            what a continuous backup costs, and how much is lost with all members
+  followers         what deploying 2,000 instances under 200 followers costs";
 
 /// The suites that run the built programs.
 fn tests() -> Vec<Suite> {
@@ -124,6 +132,7 @@ fn tests() -> Vec<Suite> {
         &[etcd::GO_CLIENT],
         etcd::OTHER_CLIENTS,
         consul::TESTS,
+        &lint::NEW_FILES,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
         &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
         &[
@@ -141,16 +150,24 @@ fn tests() -> Vec<Suite> {
 
 /// Everything that `cargo xtask NAME` can run.
 fn tasks() -> Vec<Suite> {
-    let others = [rust::CODEGEN, bench::BENCH];
     [
         &tiers::CHECKS[..],
         &[rust::BUILD, rust::GENERATED_PAGES],
         &tiers::TOOLS,
         &tests(),
-        &others,
+        &[rust::CODEGEN],
         dist::TASKS,
     ]
     .concat()
+}
+
+fn long_forms() -> Vec<Suite> {
+    [rust::LONG, clients::LONG, &[dist::STORE_FAULTS], etcd::LONG, zookeeper::LONG, consul::LONG]
+        .concat()
+}
+
+fn benchmarks() -> Vec<Suite> {
+    [bench::BENCHMARKS, zookeeper::BENCHMARKS, consul::BENCHMARKS].concat()
 }
 
 fn proofs() -> Vec<Suite> {
@@ -167,26 +184,10 @@ fn proofs() -> Vec<Suite> {
         etcd::CLUSTER.named("latency/cluster"),
     ];
     let latency = latency.map(|suite| {
-        suite.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")])
+        suite.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]).timed()
     });
 
-    let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
-    [
-        rust::PROOFS,
-        &[
-            clients::PAGE_PROOF,
-            clients::HANDLERS_PROOF,
-            clients::REPLICAS_PROOF,
-            clients::DISCOVERY_PROOF,
-            fuzz::PROOF,
-            frozen::PROOF,
-        ],
-        &latency,
-        bench::PROOFS,
-        dist::PROOFS,
-        &of_protocols,
-    ]
-    .concat()
+    [rust::PROOFS, &[fuzz::PROOF, frozen::PROOF], &latency, dist::PROOFS, etcd::PROOFS].concat()
 }
 
 fn main() -> ExitCode {
@@ -196,7 +197,7 @@ fn main() -> ExitCode {
     let (command, all, name, args) = match &args[..] {
         ["test"] => return tiers::test(false),
         ["test", "--all"] => return tiers::test(true),
-        [] | ["help" | "--help" | "-h"] | ["test" | "proof", "--help" | "-h"] => {
+        [] | ["help" | "--help" | "-h"] | ["test" | "proof" | "bench", "--help" | "-h"] => {
             Runner::default().print(USAGE);
             return ExitCode::SUCCESS;
         }
@@ -205,7 +206,11 @@ fn main() -> ExitCode {
                 "`test` takes only --all. `cargo xtask SUITE` runs a single suite.",
             );
         }
-        ["proof"] => return usage_error("`proof` needs the name of a proof."),
+        [word @ ("proof" | "bench")] => return usage_error(&format!("`{word}` needs a name.")),
+        ["bench", name, args @ ..] => ("cargo xtask bench", benchmarks(), name, args),
+        ["--long", name, args @ ..] | [name, "--long", args @ ..] => {
+            ("cargo xtask --long", long_forms(), name, args)
+        }
         ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),
         [name, args @ ..] => ("cargo xtask", tasks(), name, args),
     };
@@ -231,7 +236,7 @@ fn main() -> ExitCode {
 }
 
 fn usage_error(message: &str) -> ExitCode {
-    eprintln!("error: {message}\nhint: `cargo xtask help` lists all suites and proofs");
+    eprintln!("error: {message}\nhint: `cargo xtask help` lists all names");
     ExitCode::from(64)
 }
 
@@ -241,8 +246,17 @@ mod tests {
 
     #[test]
     fn every_suite_has_its_own_name_and_is_in_the_help() {
-        let (tasks_help, proofs_help) = USAGE.split_once("Proofs:").expect("the help lists proofs");
-        for (suites, help) in [(tasks(), tasks_help), (proofs(), proofs_help)] {
+        let sections: Vec<&str> = USAGE.split("\n\n").collect();
+        let [_, of_suites, other_tasks, of_long_forms, of_proofs, of_benchmarks] = sections[..]
+        else {
+            panic!("the help has other sections");
+        };
+        for (suites, help) in [
+            (tasks(), &*[of_suites, other_tasks].join("\n")),
+            (long_forms(), of_long_forms),
+            (proofs(), of_proofs),
+            (benchmarks(), of_benchmarks),
+        ] {
             let names = || {
                 help.lines().flat_map(|line| line.get(..20).unwrap_or_default().split([' ', ',']))
             };

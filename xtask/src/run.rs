@@ -159,6 +159,19 @@ impl Runner {
         if status.success() { Ok(()) } else { Err(format!("{name} ended with {status}")) }
     }
 
+    /// Runs a program like [`Self::run`], and returns whether it has succeeded, and its output.
+    pub(crate) fn output(
+        &self,
+        program: &str,
+        words: &str,
+        more: &[&str],
+    ) -> Result<(bool, String)> {
+        let done = self.command(program).args(words.split_whitespace()).args(more).output();
+        let done = done.map_err(|error| format!("cannot start {program}: {error}"))?;
+        let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        Ok((done.status.success(), output))
+    }
+
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.current_dir(root().join(&self.directory));

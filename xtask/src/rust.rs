@@ -2,12 +2,21 @@
 
 use crate::clients::with_member;
 use crate::needs::{self, CURL, GIT, GO, OF_RUST_TESTS, PYTHON, SEAWEEDFS};
-use crate::run::{Result, Runner, is_update, path, root, search_path};
+use crate::run::{Result, Runner, is_update, lock, path, root, search_path};
 use crate::suite::{Suite, suite};
 use crate::tidy;
 use crate::tools::{self, Install, ours};
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::sync::Mutex;
+
+/// A test's name, and the reason for which it is ignored.
+type IgnoredTest = (String, String);
+
+/// The slow tests that the first tier has found.
+static POSTPONED: Mutex<Vec<IgnoredTest>> = Mutex::new(Vec::new());
+
+const CARGO_TEST: &str = "test --no-fail-fast --tests --";
 
 pub(crate) const FORMAT: Suite = suite("format", &[], "", |t, _| t.cargo("fmt --all --check", &[]));
 pub(crate) const TIDY: Suite = suite("tidy", &[GIT], "", |t, _| tidy::check(t, &root()));
@@ -32,6 +41,18 @@ pub(crate) const GENERATED_PAGES: Suite = suite("generated/pages", &[PYTHON], ""
 });
 pub(crate) const DENY: Suite = suite("deny", &[GIT], "", deny);
 pub(crate) const TESTS: Suite = suite("rust", &[], "", tests).wanting(OF_RUST_TESTS);
+/// Leaves the tests that are marked `needs time` to [`SLOW_TESTS`], which must run later.
+pub(crate) const FAST_TESTS: Suite = suite("rust", &[], "", |t, args| {
+    let (plain, ignored) = plain_tests(t, args);
+    let is_slow = |(_, reason): &IgnoredTest| reason.split([' ', ',']).any(|need| need == "time");
+    let (slow, fast) = ignored.into_iter().partition(is_slow);
+    *lock(&POSTPONED) = slow;
+    plain.and(ignored_tests(t, &fast, args))
+})
+.wanting(OF_RUST_TESTS);
+pub(crate) const SLOW_TESTS: Suite =
+    suite("rust", &[], "", |t, args| ignored_tests(t, &lock(&POSTPONED), args))
+        .wanting(OF_RUST_TESTS);
 pub(crate) const SIM: Suite =
     suite("sim", &[], "all", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));
 
@@ -55,14 +76,30 @@ pub(crate) const TOOL_TESTS: Suite = suite("tool-tests", &[], "", |t, args| {
     t.run(&crate::pgo::trainer(t)?, "train --duration 100ms --tenure", &[&ours(t, "tenure")?])
 });
 
-pub(crate) const PROOFS: &[Suite] = &[
-    TESTS.named("recipes").with_args("--nocapture recipes:: supervise::"),
+pub(crate) const LONG: &[Suite] = &[
+    TESTS.named("rust/recipes").with_args("--nocapture recipes:: supervise::"),
     TESTS
-        .named("gate")
+        .named("rust/gate")
         .with_args("--nocapture gate::chaos gate::once:: gate::retries::one_command")
         .with_environment(&[("GATE_PROOF", "whole")]),
-    TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_OBJECTS", "100000")]),
-    suite("properties", &[], "", properties),
+    TESTS
+        .named("rust/steps")
+        .with_args("steps::")
+        .with_environment(&[("TENURE_OBJECTS", "100000")]),
+    suite("rust/properties", &[], "", properties),
+    SIM.named("sim/alone").with_args("member --seeds 2000"),
+    SIM.named("sim/cluster").with_args("cluster --seeds 10000"),
+    SIM.named("sim/records").with_args("records --seeds 2000"),
+    SIM.named("sim/store").with_args("store --seeds 2000"),
+    SIM.named("sim/records-crash").with_args("records-crash --seeds 4000"),
+    SIM.named("sim/disks").with_args("disks --seeds 2000"),
+    SIM.named("sim/wipes").with_args("wipes --seeds 2000"),
+    SIM.named("sim/rollback").with_args("rollback --seeds 2000"),
+    SIM.named("sim/divergence").with_args("divergence --seeds 2000"),
+    TESTS.named("rust/macos").with_args(MACOS_TESTS).with_environment(&[("PRETEND_MACOS", "1")]),
+];
+
+pub(crate) const PROOFS: &[Suite] = &[
     suite("objects/guards", &[GO], "", |t, args| {
         t.with("VERSITYGW", &s3_server(t)?).cargo("test --test objects -- --include-ignored", args)
     }),
@@ -72,25 +109,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("objects/seaweedfs", &[SEAWEEDFS, CURL], "continuous::", |t, args| {
         with_s3(t, "weed", args)
     }),
-    SIM.named("members/alone").with_args("member --seeds 2000"),
-    SIM.named("members/cluster").with_args("cluster --seeds 10000"),
-    SIM.named("members/records").with_args("records --seeds 2000"),
-    SIM.named("members/store").with_args("store --seeds 2000"),
-    SIM.named("members/records-crash").with_args("records-crash --seeds 4000"),
-    SIM.named("members/disks").with_args("disks --seeds 2000"),
-    SIM.named("members/wipes").with_args("wipes --seeds 2000"),
-    SIM.named("members/rollback").with_args("rollback --seeds 2000"),
-    SIM.named("members/divergence").with_args("divergence --seeds 2000"),
-    suite(
-        "platforms/compile",
-        &[PYTHON],
-        "aarch64-apple-darwin aarch64-unknown-linux-gnu",
-        check_targets,
-    ),
-    TESTS
-        .named("platforms/macos")
-        .with_args(MACOS_TESTS)
-        .with_environment(&[("PRETEND_MACOS", "1")]),
+    suite("platforms", &[PYTHON], "aarch64-apple-darwin aarch64-unknown-linux-gnu", check_targets),
 ];
 
 /// The tests of the commands that differ on macOS. Each skipped test is for a guarantee that
@@ -132,16 +151,22 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
         return Err(format!("{flag} is not supported, because it hides which tests are ignored"));
     }
 
-    tools::build(t)?;
-    let cargo_test = "test --no-fail-fast --tests --";
-    let plain = t.cargo(cargo_test, args);
+    let (plain, ignored) = plain_tests(t, args);
+    plain.and(ignored_tests(t, &ignored, args))
+}
 
-    // The reason for which a test was ignored names what it needs.
-    let ignored = std::mem::take(&mut t.results().ignored);
+/// Runs what plain `cargo test` runs, and returns the tests that it has ignored.
+fn plain_tests(t: &Runner, args: &[&str]) -> (Result, Vec<IgnoredTest>) {
+    let result = tools::build(t).and_then(|()| t.cargo(CARGO_TEST, args));
+    (result, std::mem::take(&mut t.results().ignored))
+}
+
+/// Runs the ignored tests whose prerequisites are met. The reason of each names what it needs.
+fn ignored_tests(t: &Runner, ignored: &[IgnoredTest], args: &[&str]) -> Result {
     let mut runnable = Vec::new();
     let mut used = Vec::new();
     let mut skipped = BTreeMap::<String, usize>::new();
-    for (name, reason) in &ignored {
+    for (name, reason) in ignored {
         let needs = needs::parse(reason).map_err(|error| format!("{name} is ignored, so {error}"));
         let Some(needs) = t.or_fail(needs) else { continue };
         match needs::unmet(needs.iter().copied()) {
@@ -157,12 +182,12 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
         _ => format!("{count} tests need {unmet}"),
     }));
     if runnable.is_empty() {
-        return plain;
+        return Ok(());
     }
 
     let t = with_test_programs(t, &used);
     runnable.extend(args.iter().find(|arg| **arg == "--nocapture"));
-    plain.and(t.cargo(&format!("{cargo_test} --ignored --exact"), &runnable))
+    t.cargo(&format!("{CARGO_TEST} --ignored --exact"), &runnable)
 }
 
 /// Installs the programs for tests with these needs, and passes their paths in the environment.

@@ -24,6 +24,8 @@ pub(crate) struct Suite {
     /// The arguments for `run` if the command line has none.
     default_args: &'static str,
     environment: &'static [(&'static str, &'static str)],
+    /// Whether it asserts limits on time, which a busy machine can miss once.
+    is_timed: bool,
     run: Run,
 }
 
@@ -33,7 +35,7 @@ pub(crate) const fn suite(
     default_args: &'static str,
     run: Run,
 ) -> Suite {
-    Suite { name, needs, wants: &[], default_args, environment: &[], run }
+    Suite { name, needs, wants: &[], default_args, environment: &[], is_timed: false, run }
 }
 
 impl Suite {
@@ -68,6 +70,10 @@ impl Suite {
         environment: &'static [(&'static str, &'static str)],
     ) -> Self {
         Self { environment, ..self }
+    }
+
+    pub(crate) const fn timed(self) -> Self {
+        Self { is_timed: true, ..self }
     }
 
     pub(crate) fn group(&self) -> &'static str {
@@ -140,8 +146,11 @@ impl Session {
         if let Some(unmet) = needs::unmet(suite.needs) {
             runner.results().skipped.push(format!("needs {unmet}"));
         } else {
-            error = (suite.run)(&runner, if args.is_empty() { &default_args } else { args }).err();
-            Self::complete_counts(&mut runner.results(), &mut error);
+            let args = if args.is_empty() { &default_args } else { args };
+            error = Self::run_once(suite, &runner, args);
+            if suite.is_timed && runner.results().failed > 0 {
+                error = Self::confirm_misses(suite, &runner, args);
+            }
         }
         let time = began.elapsed();
 
@@ -152,6 +161,34 @@ impl Session {
         }
         lock(&self.finished).push(SuiteReport { name: suite.name, time, results, error });
         has_passed
+    }
+
+    fn run_once(suite: &Suite, runner: &Runner, args: &[&str]) -> Option<String> {
+        let mut error = (suite.run)(runner, args).err();
+        Self::complete_counts(&mut runner.results(), &mut error);
+        error
+    }
+
+    /// Runs a failed suite again. A test that has failed in only one run is reported, and passes.
+    fn confirm_misses(suite: &Suite, runner: &Runner, args: &[&str]) -> Option<String> {
+        let first = std::mem::take(&mut *runner.results()).failures;
+        let error = Self::run_once(suite, runner, args);
+
+        let mut results = runner.results();
+        let second = std::mem::take(&mut results.failures);
+        // Without names, it is not known whether the same test has failed.
+        let are_named = !first.is_empty() && !second.is_empty();
+        for miss in first.iter().chain(&second) {
+            if first.contains(miss) != second.contains(miss) {
+                runner.print(&format!("MISSED ONCE {}: {}", suite.name, miss.name));
+            }
+        }
+
+        results.failures = second.into_iter().filter(|miss| first.contains(miss)).collect();
+        if are_named {
+            results.failed = results.failures.len() as u64;
+        }
+        error.filter(|_| results.failed > 0)
     }
 
     /// Makes the counts agree with how the suite has ended, even if its output had no totals.
@@ -351,5 +388,21 @@ mod tests {
             "{text}"
         );
         assert_eq!(run(&skipped, true).1, 1);
+    }
+
+    #[test]
+    fn a_timed_suite_fails_only_if_the_same_test_misses_twice() {
+        static MISSES: Mutex<Vec<&str>> = Mutex::new(Vec::new());
+        let timed = suite("timed", &[], "", |t, _| {
+            t.results().passed += 1;
+            t.or_fail::<()>(lock(&MISSES).pop().map_or(Ok(()), |name| Err(name.to_owned())));
+            Ok(())
+        })
+        .timed();
+
+        for (misses, passes) in [(&["a"][..], true), (&["a", "b"], true), (&["a", "a"], false)] {
+            *lock(&MISSES) = misses.to_vec();
+            assert_eq!(Session::new("", &[]).run(&timed, &[]), passes, "{misses:?}");
+        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! `cargo xtask test`, which CI runs, is the first tier: our own tests, and a sample of everything
 //! that involves other projects. `--all` adds the second tier. A suite that is in both tiers has
-//! one list that divides its tests, so each test runs exactly once.
+//! one list or mark that divides its tests, so each test runs exactly once.
 //!
 //! The table at the end of a run shows the CPU time of each suite. Decide from it what goes where.
 
@@ -10,15 +10,15 @@ use crate::needs::{GO, JAVA, NODE, Need, PYTHON};
 use crate::run::{Result, Runner};
 use crate::suite::{Session, Suite, suite};
 use crate::tools::{self, Install, build_go, jars, node_modules};
-use crate::{clients, consul, dist, etcd, rust, zookeeper};
+use crate::{clients, consul, dist, etcd, lint, rust, zookeeper};
 use std::process::ExitCode;
 
 /// The checks that need no build. They run first, so that a small mistake is reported at once.
 pub(crate) const CHECKS: [Suite; 6] = [
     rust::FORMAT,
     rust::TIDY,
-    clients::LINT[0],
-    clients::LINT[1],
+    lint::ALL_FILES[0],
+    lint::ALL_FILES[1],
     rust::DENY,
     rust::GENERATED_CODE,
 ];
@@ -26,53 +26,6 @@ pub(crate) const CHECKS: [Suite; 6] = [
 /// How many groups of suites run in parallel. Most tests spend their time waiting, so several
 /// groups can share a core.
 const GROUPS_AT_ONCE: usize = 3;
-
-/// Filters for the Rust tests of the second tier. Mark each as `#[ignore = "needs time"]` too, so
-/// that plain `cargo test` leaves it out.
-const SLOW_RUST_TESTS: &[&str] = &[
-    // The simulator's planted bugs.
-    "bugs::",
-    "a_planted_break_of_each_rule",
-    // These move hundreds of megabytes.
-    "limits::memory::",
-    "limits::watchers::",
-    "unread::",
-    "a_watcher_that_does_not_read_costs_little",
-    "no_request_grows_a_full_state",
-    // These wait for half a minute or more.
-    "divergence::",
-    "the_key_outlives_its_response",
-    "a_command_whose_output_has_expired",
-    "rust_leases::stuck_work",
-    // This tries many time zones.
-    "clocks_change_as_for_cronie",
-    // These restore a backup hundreds of times.
-    "a_failure_at_each_operation_of_the_store",
-    "every_entry_restores_to_its_checksum",
-    "damage_to_any_object_names_a_time",
-    // These restart whole clusters several times.
-    "rejoin::the_",
-    "rejoin::two_",
-    "upgrade::only_the_release_of_the_majority",
-    "upgrade::a_restore_retires",
-    "three_members_move_to_tls",
-    // These start hundreds of commands.
-    "a_hint_stays_with_the_kind_of_object",
-    "a_wrong_guess_is_refused",
-    // These fill large buffers, or damage every part of a log.
-    "large_bodies_wait_on_the_disk",
-    "a_ring_overflow_is_reported",
-    "a_flip_in_synced_data_is_reported",
-    // These walk the whole API.
-    "every_large_response_is_charged",
-    "every_change_has_its_line_even_if",
-    "formats::every_response_is_printed",
-    "a_public_validator",
-    "no_call_takes_more_visits",
-    "no_call_sees_whether_a_record_is_archived",
-    "the_visits_and_the_reply_of_every_request_are_bounded",
-    "every_example_in_the_help_runs",
-];
 
 /// The Python client's tests of the second tier. They start many processes.
 const SLOW_PYTHON_TESTS: &[&str] = &[
@@ -96,8 +49,8 @@ struct Tier {
 
 impl Tier {
     fn first() -> Self {
-        let suites = vec![
-            rust::TESTS.with_more_args("--skip=", SLOW_RUST_TESTS),
+        let suites = [
+            rust::FAST_TESTS,
             clients::PYTHON_CLIENT.with_more_args("--ignore-glob=*", SLOW_PYTHON_TESTS),
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
@@ -115,15 +68,13 @@ impl Tier {
             dist::STORE_SAMPLE,
             dist::SITE,
         ];
+        let suites = [&suites[..], &lint::NEW_FILES].concat();
         Self { suites, page: clients::PAGE.with_more_args("", PAGE_SAMPLE) }
     }
 
     fn second() -> Self {
         let groups = [
-            &[
-                rust::TESTS.with_more_args("", SLOW_RUST_TESTS),
-                rust::SIM.with_args("all --tier second"),
-            ][..],
+            &[rust::SLOW_TESTS, rust::SIM.with_args("all --tier second")][..],
             &[
                 clients::PYTHON_FRAMEWORKS,
                 clients::HANDLERS.with_args("-seed 2 -seeds 2 -parallel 2"),
@@ -177,6 +128,7 @@ type Download = (&'static Need, &'static str, Install);
 const FIRST_DOWNLOADS: &[Download] = &[
     (&GO, "etcd's client", |t| build_go(t, "tests", "./cluster", "cluster")),
     (&GO, "a reverse proxy", tools::gate_proxy),
+    (&GO, "staticcheck", tools::staticcheck),
     (&PYTHON, "OpenAPI tools", tools::openapi_validator),
     (&PYTHON, "Ruff", tools::ruff),
     (&PYTHON, "Django", tools::gunicorn),

@@ -207,11 +207,18 @@ pub(crate) fn python_packaging(t: &Runner) -> Result<String> {
 }
 
 pub(crate) fn actionlint(t: &Runner) -> Result<String> {
-    let module = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
-    let directory = installed("target/tools/actionlint", module, |directory| {
+    go_tool(t, "actionlint", "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12")
+}
+
+pub(crate) fn staticcheck(t: &Runner) -> Result<String> {
+    go_tool(t, "staticcheck", "honnef.co/go/tools/cmd/staticcheck@v0.8.2")
+}
+
+fn go_tool(t: &Runner, name: &str, module: &str) -> Result<String> {
+    let directory = installed(&format!("target/tools/{name}"), module, |directory| {
         t.plain().with("GOBIN", directory).run("go", "install", &[module])
     })?;
-    Ok(directory + "/actionlint")
+    Ok(format!("{directory}/{name}"))
 }
 
 pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {

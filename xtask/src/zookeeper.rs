@@ -33,7 +33,7 @@ pub(crate) const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "
 
 pub(crate) const TESTS: &[Suite] = &[PROMISES, DIFF, MOVE, KAZOO, NODE_CLIENT];
 
-pub(crate) const PROOFS: &[Suite] = &[
+pub(crate) const LONG: &[Suite] = &[
     // `CUTS` is how many times the test drops a connection between watch events.
     PROMISES.with_environment(&[("CUTS", "1000")]),
     DIFF.with_args("--seeds 200"),
@@ -74,6 +74,9 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("zookeeper/clickhouse", &[PYTHON, CLICKHOUSE], "1 3", |t, args| {
         each(&with_tenure(t)?, "clickhouse.py", args)
     }),
+];
+
+pub(crate) const BENCHMARKS: &[Suite] = &[
     suite("zookeeper/crowds", &[PYTHON], "test_crowds.py", |t, args| {
         pytest(&release(t)?, "-s", args)
     }),

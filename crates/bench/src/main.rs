@@ -17,6 +17,7 @@
 
 mod access;
 mod cluster;
+mod costs;
 mod gate;
 mod http1;
 mod languages;
@@ -73,6 +74,9 @@ enum Command {
     /// Run the least that a durable server must do; `peers` starts this
     #[command(hide = true)]
     Floor(peers::floor::FloorArgs),
+    /// Does the jobs of tests/benchmarks/costs.
+    #[command(hide = true)]
+    Costs,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -182,6 +186,7 @@ async fn main() -> Result<()> {
         Command::Records(args) => records::run(args).await,
         Command::Waits(args) => waits::run(args).await,
         Command::Train(args) => train::run(args).await,
+        Command::Costs => costs::run().await,
         // It has its own runtime, with one thread.
         Command::Floor(args) => tokio::task::spawn_blocking(|| peers::floor::run(args)).await?,
     }

@@ -1,4 +1,4 @@
-//! Measures a member with a record store: the figures of docs/reference/record-store.md.
+//! Measures a member with a record store: the figures of docs/operating/performance.md.
 
 use crate::load::{Rng, in_parallel};
 use crate::measure::cpu_seconds;

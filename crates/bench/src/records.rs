@@ -1,4 +1,4 @@
-//! Measures millions of idempotency records on disk: the figures of docs/operating/sizing.md.
+//! Measures millions of idempotency records on disk, for docs/operating/performance.md.
 
 use crate::cluster::{Cluster, metric, page};
 use crate::load::{Rng, in_parallel};

@@ -24,7 +24,7 @@ use crate::error::{CommandResult, Failure};
   tenure agent --join n0:2379 --user agent --password-file /etc/tenure/agent
 
 A request without a token has the permissions of the agent's user. See \
-docs/moving/consul-clients.md.")]
+docs/moving/consul.md.")]
 pub(crate) struct AgentArgs {
     /// Members to connect to, comma separated; they name the others
     #[arg(

@@ -24,7 +24,7 @@ const REFUSED: [(&str, &str); 6] = [
     (
         "verify_outgoing verify_server_hostname auto_encrypt.tls auto_config.enabled",
         "give members TENURE_CLUSTER_SECRET_FILE and agents TENURE_CACERT: see \
-         docs/moving/consul-clients.md",
+         docs/moving/consul.md",
     ),
     (
         "http_config.block_endpoints http_config.allow_write_http_from:allow-write-http-from* \

@@ -1,7 +1,7 @@
 //! Every etcd 3.7 flag with its effect in Tenure, plus those of etcd 3.4 and 3.5.
 //!
 //! Every etcd flag is recognised. It either works, or is ignored with an explanation in the log, or
-//! makes the start fail with a reason. COMPAT.md has the same list.
+//! makes the start fail with a reason. `tenure etcd --help` prints the list.
 
 use std::sync::LazyLock;
 
