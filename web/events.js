@@ -207,6 +207,7 @@ const sessionMetadata = (facts) =>
 
 /** The log has no events of members, so these come from the status, while the page is open. */
 let memberRows = [];
+let seenMembers = new Set();
 
 addEventListener("status", () => {
   if (!cluster.live) return;
@@ -218,13 +219,15 @@ addEventListener("status", () => {
     const isDown = !isUp(member);
     if (isDown === wasDown) continue;
 
-    // A member that was already down when this one started has no time of its last contact.
-    const at = isDown ? silentMs && statusTime - silentMs : Number(statusTime);
+    // A closed connection leaves no time of the last contact. That is now, if the page has seen it.
+    const isNews = seenMembers.has(name);
+    const at = isDown && silentMs ? statusTime - silentMs : isNews && Number(statusTime);
     const [tone, text] = isDown ? ["wrong", " went down, or cannot be reached."] : ["done", " is up again."];
     const describe = () => [tone, ["The member ", h("strong", {}, name), text]];
     const row = { key: `member ${name} ${statusTime}`, at: at || 0, revision: 0, index: 0, name, isDown, describe };
     memberRows = [row, ...memberRows].slice(0, ROWS_MAX);
   }
+  seenMembers = new Set(members.map((member) => member.name));
 });
 
 // ---- Sentences: each function returns a colour and a text ----

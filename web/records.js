@@ -252,7 +252,7 @@ export function keyState(row) {
 
 /** The first sentence about a job or a reservation. */
 export function lead(row, parent, isOpen) {
-  const time = isOpen ? ["for ", since(row.since_ms)] : ago(row.since_ms);
+  const time = isOpen && row.state !== "scheduled" ? ["for ", since(row.since_ms)] : ago(row.since_ms);
   return h("p", { class: "lead" }, keyState(row), " ", time, " in ", link(parent, row[parent]), ".");
 }
 

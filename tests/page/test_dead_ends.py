@@ -217,6 +217,7 @@ def test_a_member_that_goes_down_is_an_event_and_is_not_up_on_its_own_page(brows
         own = browser.open(follower.url, "cluster")
 
         follower.kill()
-        expect(events.locator("#events")).to_contain_text(f"The member {follower.name} went down")
+        row = events.locator("#events tbody tr", has_text=f"The member {follower.name} went down")
+        expect(row).to_contain_text(re.compile("now| ago"))
         expect(own.locator("#members tbody tr", has_text=follower.name).first).to_contain_text("no response")
         shot(own, "member-down")

@@ -23,7 +23,7 @@ const PLANTS: [Plant; 9] = [
     ),
     (
         "default",
-        "crates/machine/src/rules/idempotency.rs",
+        "crates/machine/src/rules/idempotency/mod.rs",
         &[("RETENTION_DEFAULT_MS: u64 = 30", "RETENTION_DEFAULT_MS: u64 = 31")],
         MACHINE,
     ),

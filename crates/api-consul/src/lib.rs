@@ -27,6 +27,7 @@ pub mod dns;
 mod fields;
 mod filter;
 mod kv;
+pub mod lan_client;
 mod render;
 mod sessions;
 mod snapshot;

@@ -176,7 +176,7 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             health: Some(to_health(view.member.health())),
             member_id: status.member.0,
             cluster_id: machine.cluster(),
-            issuer_id: issuer.iter().flatten().map(|byte| format!("{byte:02x}")).collect(),
+            issuer_id: issuer.map(hex::encode).unwrap_or_default(),
             leader: status.leader.map_or(0, |leader| leader.0),
             raft_term: status.term,
             committed_index: status.committed,

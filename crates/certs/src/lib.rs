@@ -16,7 +16,6 @@ mod issue;
 pub mod lan;
 
 use std::collections::HashSet;
-use std::fmt::Write as _;
 use std::fs::Metadata;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -640,12 +639,7 @@ impl CertInfo {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes.iter().skip_while(|byte| **byte == 0) {
-        // Writing to a `String` cannot fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
+    hex::encode(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..])
 }
 
 /// Parses `YYMMDDhhmmssZ`, or the same with a four-digit year, into seconds since 1970.

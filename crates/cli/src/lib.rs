@@ -17,6 +17,7 @@ mod connection;
 mod data_dir;
 mod error;
 mod output;
+mod small_server;
 mod supervise;
 
 use std::ffi::OsString;
@@ -29,9 +30,9 @@ use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::verbs;
 use crate::commands::{
-    access, backup, call, certs, completion, config, counter, crash, find, gate, guard, job, kv,
-    lock, log, member, migrate, namespace, once, pool, queue, relay, reserve, restore, schedule,
-    serve, service, session, simulate, status, tour, watch, znode,
+    access, backup, call, certs, completion, config, context, counter, crash, find, gate, guard,
+    job, kv, lock, log, login, member, migrate, namespace, once, pool, queue, relay, reserve,
+    schedule, serve, service, session, simulate, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -155,12 +156,12 @@ enum CliCommand {
     /// Give teams their own names and limits in one cluster
     Namespace(namespace::NamespaceArgs),
     /// Log in for this and all later commands
-    Login(connection::LoginArgs),
+    Login(login::LoginArgs),
     /// End a login on all servers
     Logout,
     /// Store the connection flags of clusters, and choose one
-    #[command(subcommand, after_help = connection::CONTEXT_EXAMPLES)]
-    Context(connection::ContextCommand),
+    #[command(subcommand, after_help = context::CONTEXT_EXAMPLES)]
+    Context(context::ContextCommand),
     /// Create, show and revoke the cluster's own certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -171,7 +172,7 @@ enum CliCommand {
     #[command(subcommand)]
     Log(log::LogCommand),
     /// Create the data directory of a new member from a backup
-    Restore(restore::RestoreArgs),
+    Restore(backup::restore::RestoreArgs),
     /// Move from etcd, ZooKeeper or Consul
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
@@ -523,13 +524,13 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Role(args) => block_on(access::role(common, args)),
         CliCommand::Access(args) => block_on(access::access(common, args)),
         CliCommand::Namespace(args) => block_on(namespace::run(common, args)),
-        CliCommand::Login(args) => block_on(connection::log_in(common, args)),
-        CliCommand::Logout => block_on(connection::log_out(common)),
-        CliCommand::Context(args) => connection::run(common, args),
+        CliCommand::Login(args) => block_on(login::log_in(common, args)),
+        CliCommand::Logout => block_on(login::log_out(common)),
+        CliCommand::Context(args) => context::run(common, args),
         CliCommand::Certs(args) => certs::run(args),
         CliCommand::Backup(args) => block_on(backup::run(common, args)),
         CliCommand::Log(args) => log::run(args),
-        CliCommand::Restore(args) => block_on(restore::restore(args)),
+        CliCommand::Restore(args) => block_on(backup::restore::restore(args)),
         CliCommand::Migrate(args) => block_on(migrate::run(common, args)),
 
         CliCommand::Tour(args) => block_on(tour::run(*args)),

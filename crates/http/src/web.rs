@@ -46,8 +46,7 @@ fn site() -> &'static Site {
         for (name, text) in FILES.iter() {
             hasher.update([name.as_bytes(), &[0], text.as_bytes(), &[0]].concat());
         }
-        let build: String =
-            hasher.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let build = hex::encode(&hasher.finalize()[..8]);
         let index = INDEX.replace("BUILD", &build);
 
         // The policy allows the inline script of the page by its digest.

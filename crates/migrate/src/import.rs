@@ -69,8 +69,7 @@ pub struct Checksum {
 
 impl std::fmt::Display for Checksum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} keys, sha256 ", self.keys)?;
-        self.sha256.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "{} keys, sha256 {}", self.keys, hex::encode(self.sha256))
     }
 }
 

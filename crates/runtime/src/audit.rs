@@ -971,7 +971,7 @@ fn request_id(meta: &[u8]) -> Option<String> {
     use v1::request_meta::Id;
     Some(match v1::RequestMeta::decode(meta).ok()?.id? {
         Id::Uuid(text) => text.chars().take(64).collect(),
-        Id::UuidBytes(bytes) => bytes.iter().take(16).map(|byte| format!("{byte:02x}")).collect(),
+        Id::UuidBytes(bytes) => hex::encode(&bytes[..bytes.len().min(16)]),
         Id::Session(at) => format!("session {}, {}", at.session, at.seq),
         Id::Series(at) => format!("series {}, {}", at.series, at.seq),
     })

@@ -24,7 +24,7 @@ pub fn release_and_build() -> String {
 
 /// The start of the linker's build id, or else of the file's digest.
 fn build_id(mut program: impl Read) -> io::Result<String> {
-    let hex = |id: &[u8]| id[..ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = |id: &[u8]| hex::encode(&id[..ID_BYTES]);
     let mut head = Vec::new();
     program.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     let mut windows = head.windows(BUILD_ID_NOTE.len() + ID_BYTES);

@@ -13,7 +13,7 @@
 
 mod as_etcd;
 mod audit;
-pub mod consul;
+mod consul;
 mod founding;
 mod health;
 mod ports;

@@ -449,14 +449,26 @@ impl LockedCommand<'_> {
             self.create_session(&client).await?
         };
 
+        let mut crash_reason = None;
         let work = async {
             let guard = signals.or_terminate(self.take(&mut session, acquire)).await??;
-            self.run_under(common, guard, &mut signals).await
+            self.run_under(common, guard, &mut signals, &mut crash_reason).await
         };
         let result = work.await;
 
         // If this request is lost, the session expires after its TTL.
         let _ = timeout(common.scale_timeout(SESSION_END_TIMEOUT), session.end()).await;
+
+        if let Some(reason) = crash_reason {
+            let crash = v1::CrashReportRequest {
+                kind: "election".to_owned(),
+                name: self.name.to_owned(),
+                process: program_name(self.command),
+                reason,
+                ..Default::default()
+            };
+            supervise::crash::report(common, &client, crash).await;
+        }
         result
     }
 
@@ -575,6 +587,7 @@ impl LockedCommand<'_> {
         common: &CommonArgs,
         guard: LockGuard,
         signals: &mut Signals,
+        crash_reason: &mut Option<String>,
     ) -> CommandResult {
         let guard = Arc::new(guard);
         let name = guard.name();
@@ -606,27 +619,15 @@ impl LockedCommand<'_> {
             // Poll the command first, because its first poll opens the socket through which signals
             // are forwarded to it.
             biased;
-            ended = signals.forward_during(command.run()) => ended?,
+            ended = signals.forward_during(command.run()) => ended,
             never = yielding, if self.yields => match never {},
         };
 
+        *crash_reason = supervise::crash::reason(&ended).filter(|_| self.is_election);
+
         let guard =
             Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
-        let client = guard.session().client().clone();
-        let crash_reason = ended.crash_reason().filter(|_| self.is_election);
-        let result = release_after_command(common, guard, self.hold.lost_code, ended).await;
-
-        if let Some(reason) = crash_reason {
-            let crash = v1::CrashReportRequest {
-                kind: "election".to_owned(),
-                name: self.name.to_owned(),
-                process: program_name(self.command),
-                reason,
-                ..Default::default()
-            };
-            supervise::crash::report(common, &client, crash).await;
-        }
-        result
+        release_after_command(common, guard, self.hold.lost_code, ended?).await
     }
 }
 
@@ -857,6 +858,7 @@ fn lock_summary(info: &v1::Lock) -> String {
         all => format!(", {} of {all} permits free", info.permits_free),
     };
     let held = match info.holder_count {
+        _ if holder(info).is_none() && !info.holders.is_empty() => "in its delay".to_owned(),
         0 => "free".to_owned(),
         1 => "1 holder".to_owned(),
         holders => format!("{holders} holders"),

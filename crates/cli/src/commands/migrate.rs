@@ -29,8 +29,10 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::commands::restore::NewMemberArgs;
-use crate::commands::snapshot::{backup_failure, connect_to_etcd, fetch_for_etcd, with_timeout};
+use crate::commands::backup::restore::NewMemberArgs;
+use crate::commands::backup::snapshot::{
+    backup_failure, connect_to_etcd, fetch_for_etcd, with_timeout,
+};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::show_document;

@@ -340,10 +340,9 @@ async fn register_and_run(
         // token of an outer `service run`.
         None => command.env(token, "").env(issuer, ""),
     };
-    let ended =
-        run_registered(common, client, registration, register, command, &mut signals).await?;
+    let ended = run_registered(common, client, registration, register, command, &mut signals).await;
 
-    if let Some(reason) = ended.crash_reason() {
+    if let Some(reason) = supervise::crash::reason(&ended) {
         let crash = v1::CrashReportRequest {
             kind: "service".to_owned(),
             name: service.to_owned(),
@@ -353,7 +352,7 @@ async fn register_and_run(
         };
         supervise::crash::report(common, client, crash).await;
     }
-    ended.exit_result()
+    ended?.exit_result()
 }
 
 async fn delete(client: &Client, service: &str, instance: Option<String>) -> CommandResult {

@@ -14,12 +14,19 @@ use tokio::time::timeout;
 use super::{CommandExit, signal_exit_code};
 use crate::common::hostname;
 use crate::connection::CommonArgs;
+use crate::error::Failure;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How a command has crashed, if it has. One that cannot start has taken the place of its
+/// predecessor's crash, so it counts too.
+pub(crate) fn reason(ended: &Result<CommandExit, Failure>) -> Option<String> {
+    ended.as_ref().map_or_else(|failure| Some(failure.message.clone()), CommandExit::crash_reason)
+}
+
 impl CommandExit {
     /// How the command has crashed. `None` if it has succeeded, or someone has asked it to stop.
-    pub(crate) fn crash_reason(&self) -> Option<String> {
+    fn crash_reason(&self) -> Option<String> {
         let requests = [Signal::TERM, Signal::INT, Signal::HUP];
         let was_asked = requests.iter().any(|it| self.code() == signal_exit_code(it.as_raw()));
         if self.status.success() || was_asked || self.is_interrupted || self.stopped.is_some() {

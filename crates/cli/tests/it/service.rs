@@ -874,3 +874,32 @@ fn a_read_of_changes_has_only_those_unless_the_guard_is_involved() {
     post("guard", json!({"percent": 0}));
     assert_eq!(changes(), json!([false, ["e"], []]), "the guard has ended");
 }
+
+#[test]
+fn a_restart_that_cannot_start_is_a_crash_too() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+
+    for run in [&["service", "run", "web", "--port", "80"][..], &["elect", "boss"]] {
+        for (program, reason) in [("false", "exited with code 1"), ("/nonexistent", "cannot run")] {
+            assert_ne!(tenure(at, &[run, &["--", program]].concat()).code, 0);
+            let crashes = ok(at, &["crash", "list"]);
+            assert!(crashes.contains(reason), "{crashes}");
+        }
+    }
+    assert_eq!(ok(at, &["crash", "list", "-o", "name"]), "boss\nweb\n");
+}
+
+#[test]
+fn a_deleted_namespace_takes_its_crashes_with_it() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let crashed = || crate::common::metric(at, r#"tenure_crashed{kind="service"}"#);
+    ok(at, &["namespace", "create", "shop"]);
+
+    tenure(at, &["-n", "shop", "service", "run", "web", "--port", "80", "--", "false"]);
+    wait_for("the crash to be counted", || crashed() > 0.0);
+
+    ok(at, &["namespace", "delete", "shop"]);
+    wait_for("the crash to be forgotten", || crashed() < 1.0);
+}

@@ -286,14 +286,6 @@ pub(crate) fn digest(bytes: &[u8]) -> [u8; 16] {
     out
 }
 
-/// Formats bytes as lowercase hexadecimal digits. This is on the path of each request, and many
-/// times faster than `format!`.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
-    let digits: Vec<_> = bytes.iter().map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
-    String::from_utf8(digits.into_flattened()).expect("digits are ASCII")
-}
-
 /// A 64-bit hash: for each word of eight bytes, XOR, multiply to 128 bits, and fold the halves. It
 /// is stored and compared between members, so it must never change. It is faster than FNV, which
 /// takes one byte at a time.

@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn stored_texts_never_change() {
-        let digest = crate::entry::codec::hex(&Sha256::digest(FROZEN.join("\n")));
+        let digest = hex::encode(Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
             "206d7bc4434f2885",

@@ -117,7 +117,7 @@ impl Config {
     fn to_message(&self, key: &str, version: &ConfigVersion, contents: bool) -> v1::ConfigVersion {
         let (content, content_bytes) =
             if contents { text_or_bytes(&version.content) } else { Default::default() };
-        let digest: String = version.digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = hex::encode(version.digest);
         v1::ConfigVersion {
             key: key.to_owned(),
             version: version.number,

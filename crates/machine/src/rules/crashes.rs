@@ -88,9 +88,13 @@ impl Rule for v1::CrashReportRequest {
             CrashKind::Service => commit.object_key::<Service>(self.name.as_bytes()),
         };
 
+        let service = commit.object::<Service>(&of).filter(|_| kind == CrashKind::Service);
+        let was_drained =
+            service.is_some_and(|it| it.drained.iter().any(|(id, _)| **id == self.process));
+
         let dying =
             DyingProcess { kind, of, process: self.process.clone(), host: self.host.clone() };
-        let listed = commit.record_crash(&dying, &self.reason);
+        let listed = !was_drained && commit.record_crash(&dying, &self.reason);
         Ok(v1::CrashReportReply { listed, ..Default::default() })
     }
 }
@@ -194,6 +198,14 @@ impl Commit<'_> {
             self.remove_object(&key);
         }
         exists
+    }
+
+    /// Nobody could dismiss the crashes of a deleted namespace.
+    pub(super) fn forget_crashes_of(&mut self, namespace: NamespaceId) {
+        let crashes = self.m.objects.list::<Crash>(namespace, b"", start_after(b""));
+        for key in Vec::from_iter(crashes.map(|(key, _)| key.clone())) {
+            self.remove_object(&key);
+        }
     }
 
     /// The process of an instance, unless its end is expected.

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use tenure_wire::tenure::v1;
 
-use crate::entry::codec::hex;
 use crate::entry::command::{JobId, RecordName};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::rules::access::checks::NameSet;
@@ -38,7 +37,7 @@ const DIGEST_DIGITS: usize = 56;
 impl Machine {
     /// The effect key for the SHA-256 `digest` of some work, whose bare key is `key`.
     pub(super) fn searchable_effect_key(&self, digest: &[u8], key: &[u8]) -> String {
-        let start = hex(&digest[..DIGEST_DIGITS / 2]);
+        let start = hex::encode(&digest[..DIGEST_DIGITS / 2]);
         format!("{start}{:08x}", key_hash(key) ^ self.effect_key_mask(&start))
     }
 

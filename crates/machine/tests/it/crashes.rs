@@ -161,3 +161,15 @@ fn version_1_remembers_no_crash() {
 
     assert!(crashes(&log).is_empty());
 }
+
+#[test]
+fn a_supervisor_reports_no_crash_of_a_drained_instance() {
+    let mut log = Log::current();
+    register(&mut log, "one", MINUTE);
+    log.run(m!(ServiceDrainRequest, service: "web", instance: "one"));
+    log.run(m!(ServiceDeregisterRequest, service: "web", instance: "one"));
+
+    log.run(m!(CrashReportRequest, kind: "service", name: "web", process: "one"));
+
+    assert!(crashes(&log).is_empty());
+}

@@ -2,12 +2,18 @@ use super::tests::{acquire, config, key, put, session, token_of};
 use super::*;
 use crate::config::Join;
 use crate::disk::MemoryDisk;
+use crate::effects::Effects;
+use crate::fault::Fault;
 use crate::free_space::REFRESH_MS;
 use crate::health::ProblemKind;
 use crate::job::{Job, run_job};
 use crate::peer::{DataLoss, Hello, PeerRefusal, RefusalKind, RejoinRequest, RejoinResponse};
+use crate::peer::{ForwardRefusal, PeerMessage};
+use crate::{identity, snapshot};
 use protobuf::Message as _;
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tenure_machine::{Batch, Origin};
 use tenure_machine::{LogTime, MemberRole, Op, Reply, Wait, v1};
 
 /// One test member with its data directory and its background job worker.

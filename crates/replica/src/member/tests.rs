@@ -1,7 +1,10 @@
 use super::requests::HOLD_BACK_MS;
+use super::timers::Timer;
 use super::*;
 use crate::disk::MemoryDisk;
 use crate::effects::Alarm;
+use crate::effects::Effects;
+use crate::fault::Fault;
 use crate::free_space::REFRESH_MS;
 use crate::job::{Job, run_job};
 use std::collections::VecDeque;

@@ -66,7 +66,7 @@ impl Logins {
     pub fn new(config: &Config, address: SocketAddr) -> io::Result<Self> {
         let mut token = [0; 32];
         getrandom::fill(&mut token).map_err(io::Error::other)?;
-        let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
+        let token = hex::encode(token);
 
         let path = config.data_dir.join(ADMIN_FILE);
         // A file left by an earlier start may have different permissions, so remove it.

@@ -179,7 +179,7 @@ mod tests {
     fn golden_frame() {
         let mut bytes = preamble(Lane::Bulk).to_vec();
         put(&mut bytes, kind::MESSAGE, b"abc");
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         assert_eq!(hex, "544e52500100010003000000f9e66a6504616263");
     }
 

@@ -23,6 +23,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde_json::{Value, json};
+use tenure_api_consul::lan_client::{HELLO, HELLO_TIMEOUT, KNOWN_MAX};
 use tenure_machine::{AccessMode, MemberId, MemberRecord, Op, Txn};
 use tenure_replica::{DataLoss, Fault, RETIRED_FILE, retirement_reason};
 use tenure_runtime::config::{ConsulLan, LAN_SERVERS_FILE, LanServer, SECOND_CLUSTER_FILE};
@@ -33,9 +34,7 @@ use tenure_runtime::{Config, Consistency, StartError, lock, strip_scheme};
 use tokio::time::{sleep, timeout};
 
 use crate::DriverExit;
-use crate::consul::lan::{
-    GREETING_INTERVAL, HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust,
-};
+use crate::consul::lan::{GREETING_INTERVAL, LanApi, call, resolve_seeds, trust};
 use crate::rejoin::Rejoin;
 
 /// A member greets more often after its start, so that all others soon know it.

@@ -33,30 +33,28 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full};
-use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use serde_json::{Value, json};
+use tenure_api_consul::lan_client::{
+    HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanError, call_with_key, read_body, resolve_all,
+};
 use tenure_api_consul::{ConsulApi, JOIN_LOCALLY, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
 use tenure_api_native::errors::from_auth_error;
 use tenure_api_native::into_status;
-use tenure_certs::lan::LanTls;
 use tenure_http::body::{Body, plain};
 use tenure_http::pages::{CheckFuture, Health};
 use tenure_http::server::{HttpApi, HttpServer};
 use tenure_machine::{MemberId, Op, Txn};
 use tenure_replica::Alarm;
 use tenure_runtime::backup::RestoredCopy;
-use tenure_runtime::call::{Code, Encoding, RequestMetadata, Router, Status};
+use tenure_runtime::call::{Encoding, RequestMetadata, Router};
 use tenure_runtime::config::{AWAITED_FILE, ConsulLan, HttpConfig, PortProtocol};
 use tenure_runtime::driver::disk_fs::{FsDisk, replace_file};
 use tenure_runtime::driver::handle::View;
@@ -65,28 +63,20 @@ use tenure_runtime::metrics::Exposition;
 use tenure_runtime::peers::trust::TrustSource;
 use tenure_runtime::{Config, Consistency, Context, StartError, advertise, lock};
 use tenure_wire::tenure::v1;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use crate::founding;
 use crate::rejoin::{
     check_not_dialled, had_copy, has_had_peers, is_empty, set_copy_aside, store_peers,
 };
 
-pub(crate) const HELLO: &str = "/v1/tenure/hello";
 const JOIN: &str = "/v1/tenure/join";
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
-pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a member greets the servers that it knows.
 pub(crate) const GREETING_INTERVAL: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A server that has been silent for this long no longer keeps the others from founding a cluster.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
-pub(crate) const KNOWN_MAX: usize = 64;
-const BODY_MAX: usize = 64 << 10;
 const OTHER_KEY: &str = "this server is for nodes with the same `datacenter` and `encrypt` key";
 const CLOSED: &str = "this server's API is closed to other machines, and it has no `encrypt` key. \
     Give all nodes the same key, or name this node in that server's `retry_join`, or give it \
@@ -803,7 +793,7 @@ impl LanApi {
             .into_member()
             .write(Txn::of(Op::OldClusterServed))
             .await
-            .map_err(text)?;
+            .map_err(|error| error.to_string())?;
         lock(&self.lan.old_servers).clear();
         Ok(())
     }
@@ -862,36 +852,11 @@ impl LanApi {
     ) -> Result<Q::Reply, LanError> {
         let response =
             self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
-        Ok(Q::Reply::decode(response?.into_bytes()).map_err(text)?)
+        Ok(Q::Reply::decode(response?.into_bytes()).map_err(|error| error.to_string())?)
     }
 }
 
 // ---- Requests between servers ----
-
-/// Why a request to another server has failed.
-pub(crate) struct LanError {
-    pub(crate) reason: String,
-    /// Whether the request lacked a valid login.
-    needs_login: bool,
-}
-
-impl From<String> for LanError {
-    fn from(reason: String) -> Self {
-        Self { reason, needs_login: false }
-    }
-}
-
-impl From<&str> for LanError {
-    fn from(reason: &str) -> Self {
-        reason.to_owned().into()
-    }
-}
-
-impl From<Status> for LanError {
-    fn from(status: Status) -> Self {
-        Self { needs_login: status.code == Code::Unauthenticated, reason: status.message }
-    }
-}
 
 fn admits(lan: &ConsulLan, caller: &ClientInfo) -> bool {
     let caller = caller.address.ip().to_canonical();
@@ -922,28 +887,6 @@ fn check_key(
     Err(plain(NOT_ADMITTED, OTHER_KEY).into())
 }
 
-/// Proves to a LAN port that this node has the key, once that port has proved the same.
-pub(crate) async fn handshake(tls: &LanTls, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-    stream.set_nodelay(true)?;
-    let connected = TlsConnector::from(tls.client.clone()).connect(tls.name.clone(), stream).await;
-    connected.map_err(|error| {
-        io::Error::other(format!(
-            "it is not the LAN port of a server with the same `datacenter` and `encrypt` key \
-             ({error})"
-        ))
-    })
-}
-
-async fn read_body(mut body: Body) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    while let Some(frame) = timeout(HELLO_TIMEOUT, body.frame()).await.ok()? {
-        bytes.extend_from_slice(
-            frame.ok()?.data_ref().filter(|data| bytes.len() + data.len() <= BODY_MAX)?,
-        );
-    }
-    Some(bytes)
-}
-
 async fn read_json(request: Request<Body>) -> Value {
     let body = timeout(HELLO_TIMEOUT, read_body(request.into_body())).await.ok().flatten();
     body.and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default()
@@ -963,15 +906,6 @@ pub(crate) async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
     resolve_all(seeds).await
 }
 
-/// All addresses of these names, each of which has a port.
-pub(crate) async fn resolve_all(names: BTreeSet<String>) -> BTreeSet<SocketAddr> {
-    let found = join_all(
-        names.into_iter().map(|name| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(name))),
-    )
-    .await;
-    found.into_iter().flatten().flatten().flatten().take(KNOWN_MAX).collect()
-}
-
 pub(crate) async fn call(
     lan: &ConsulLan,
     address: SocketAddr,
@@ -980,56 +914,6 @@ pub(crate) async fn call(
     body: Value,
 ) -> Result<Value, LanError> {
     call_with_key(lan.tls.as_ref(), &lan.datacenter_digest, address, path, login, body).await
-}
-
-/// Like [`call`], for a node that has no LAN port itself.
-pub(crate) async fn call_with_key(
-    tls: Option<&LanTls>,
-    datacenter_digest: &str,
-    address: SocketAddr,
-    path: &str,
-    login: Option<&str>,
-    body: Value,
-) -> Result<Value, LanError> {
-    let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address))
-        .await
-        .map_err(|_| "no response")?
-        .map_err(text)?;
-    let mut request = Request::put(path)
-        .header("host", address.to_string())
-        .header(LAN_HEADER, datacenter_digest);
-    if let Some(login) = login {
-        request = request.header("x-consul-token", login);
-    }
-    let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(text)?;
-    match tls {
-        Some(tls) => exchange(handshake(tls, stream).await.map_err(text)?, request).await,
-        None => exchange(stream, request).await,
-    }
-}
-
-fn text(error: impl ToString) -> String {
-    error.to_string()
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<Full<Bytes>>,
-) -> Result<Value, LanError> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
-    let response = async move {
-        let (head, body) = sender.send_request(request).await.map_err(text)?.into_parts();
-        let body = read_body(body.map_err(Into::into).boxed_unsync())
-            .await
-            .ok_or("its response is incomplete")?;
-        if head.status != StatusCode::OK {
-            let reason = String::from_utf8_lossy(&body).trim().to_owned();
-            return Err(LanError { reason, needs_login: head.status == StatusCode::UNAUTHORIZED });
-        }
-        Ok(serde_json::from_slice(&body).map_err(text)?)
-    };
-    tokio::join!(response, connection).0
 }
 
 #[cfg(test)]

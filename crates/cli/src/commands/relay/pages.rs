@@ -1,52 +1,24 @@
 //! The relay's metrics and health checks. They only show the relay's last status, so no request
 //! reaches the database.
 
-use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode};
+use http::{Response, StatusCode};
 use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use tenure_guard::relay::Status;
 use tenure_runtime::metrics::Exposition;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
-/// Further connections wait, so that the relay keeps file descriptors for its work.
-const CONNECTIONS_MAX: usize = 64;
 /// How long a connection may take for its one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) async fn serve(listener: TcpListener, status: watch::Receiver<Status>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-
-    while let Ok(slot) = slots.clone().acquire_owned().await {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-
-        let status = status.clone();
-        let service = service_fn(move |request: Request<Incoming>| {
-            let response = page(request.uri().path(), &status.borrow());
-            async { Ok::<_, Infallible>(response) }
-        });
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service);
-
-        tokio::spawn(async move {
-            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
-            drop(slot);
-        });
-    }
+    crate::small_server::serve(listener, CONNECTION_TIMEOUT, move |request| {
+        std::future::ready(page(request.uri().path(), &status.borrow()))
+    })
+    .await;
 }
 
 fn page(path: &str, status: &Status) -> Response<Full<Bytes>> {

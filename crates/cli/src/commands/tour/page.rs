@@ -9,17 +9,15 @@
 //! standard input is closed: when the browser disconnects, the time limit expires, or this process
 //! dies.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use hyper::body::{Frame, Incoming};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::body::Frame;
 use serde_json::{Value, json};
 use tenure_http::origin_check::OriginCheck;
 use tenure_http::web::set_page_headers;
@@ -67,39 +65,29 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
     out!("The stories are at http://{}/", listener.local_addr()?);
     err!("Ctrl-C ends them.");
 
-    let mut ending = std::pin::pin!(wait_for_termination());
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            _ = &mut ending => return Ok(ExitCode::SUCCESS),
-        };
-        // A connection that was closed at once must not end the server.
-        let Ok((stream, _)) = accepted else { continue };
+    // A story has a time limit of its own.
+    let serving = crate::small_server::serve(listener, Duration::MAX, move |request| async move {
+        match OriginCheck::default().check(&request, listen.ip().is_loopback()) {
+            Ok(()) => {
+                let may_run_stories = true;
+                handle(
+                    request.method(),
+                    request.uri().path().trim_start_matches('/'),
+                    may_run_stories,
+                )
+            }
+            Err(_) => refuse(
+                StatusCode::FORBIDDEN,
+                "Open the address that `tenure tour --serve` printed.",
+            ),
+        }
+    });
 
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| async move {
-            Ok::<_, Infallible>(
-                match OriginCheck::default().check(&request, listen.ip().is_loopback()) {
-                    Ok(()) => {
-                        let may_run_stories = true;
-                        handle(
-                            request.method(),
-                            request.uri().path().trim_start_matches('/'),
-                            may_run_stories,
-                        )
-                    }
-                    Err(_) => refuse(
-                        StatusCode::FORBIDDEN,
-                        "Open the address that `tenure tour --serve` printed.",
-                    ),
-                },
-            )
-        });
-        tokio::spawn(
-            hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), service),
-        );
+    tokio::select! {
+        () = serving => {}
+        _ = wait_for_termination() => {}
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Handles a request for a path below the root of the tour. The caller has checked the request's

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tenure_certs::lan::LanTls;
 use tenure_client::units::{bytes, duration};
+use tenure_consul_agent::{Agent, AgentConfig, AgentLan, Credentials};
 use tenure_runtime::advertise::{resolve, source_for};
 use tenure_runtime::config::ConsulFiles;
-use tenure_server::consul::agent::{Agent, AgentConfig, AgentLan, Credentials};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::templates::{default_address, is_private};

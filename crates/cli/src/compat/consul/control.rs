@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use http::Method;
 use serde_json::Value;
-use tenure_server::consul::agent::percent_encode;
+use tenure_consul_agent::percent_encode;
 
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::print_table;

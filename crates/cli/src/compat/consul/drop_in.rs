@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_api_consul::{CONSUL_VERSION, datacenter_digest, validate_definitions};
 use tenure_certs::lan::LanTls;
+use tenure_consul_agent::{AgentLan, write_private};
 use tenure_replica::is_loopback;
 use tenure_runtime::advertise::with_default_port;
 use tenure_runtime::config::{
@@ -24,7 +25,6 @@ use tenure_runtime::config::{
 };
 use tenure_runtime::tasks::probes::CheckTls;
 use tenure_server::Config;
-use tenure_server::consul::agent::{AgentLan, write_private};
 
 use super::agent::{self, AgentArgs};
 use super::hcl::{self, into_list};

@@ -15,11 +15,11 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tenure_client::grpc;
-use tenure_server::consul::agent::{Credentials, MemberPool, percent_encode};
+use tenure_consul_agent::{Credentials, MemberPool, percent_encode};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::net::TcpStream;
 
-use crate::commands::snapshot::{connect_to_etcd, with_timeout};
+use crate::commands::backup::snapshot::{connect_to_etcd, with_timeout};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::{show_document, single_line};

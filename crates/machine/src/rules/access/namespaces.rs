@@ -76,6 +76,7 @@ impl Rule for v1::NamespaceDeleteRequest {
             return Err(RuleError::conflict(&self.name, reason).into());
         }
 
+        commit.forget_crashes_of(id);
         commit.set_global::<Namespace>(&self.name, None);
 
         // Also remove the permissions for the namespace. Without its name, they could not be

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 
-use crate::entry::codec::hex;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::rules::work_keys::check_key;
@@ -107,7 +106,7 @@ impl Job {
     pub(super) fn effect_key(&self, id: JobId, machine: &Machine) -> String {
         // A restore may give a cleanup another id, so its effect key follows from its job's.
         if let Some(ended) = self.ended_job() {
-            return hex(&Sha256::digest(format!("cleanup {}", ended.effect_key)));
+            return hex::encode(Sha256::digest(format!("cleanup {}", ended.effect_key)));
         }
 
         if let Some(key) = self.work_key() {
@@ -123,7 +122,7 @@ impl Job {
         for number in [id.revision, u64::from(id.index), self.enqueued_wall.0] {
             hash.update(number.to_be_bytes());
         }
-        hex(&hash.finalize())
+        hex::encode(hash.finalize())
     }
 }
 
