@@ -1,7 +1,7 @@
 //! The program `tenure`: the server, and all commands.
 //!
 //! The commands are in `commands/`, and the commands that imitate other servers are in `compat/`.
-//! They share `connection.rs` (endpoints and logins), `error.rs` (messages and exit codes),
+//! They share `connection` (endpoints and logins), `error.rs` (messages and exit codes),
 //! `output/`, and `supervise/`, which runs the programs of `lock`, `once`, `queue work` and others.
 //! The flags use the words of `docs/contributing/naming.md`.
 
@@ -199,6 +199,26 @@ server.")]
     ManPages { directory: PathBuf },
 }
 
+type Augment = fn(clap::Command) -> clap::Command;
+
+const FREQUENT_COMMANDS: [(&str, Augment); 15] = [
+    ("serve", serve::ServeCommand::augment_args),
+    ("lock", lock::LockArgs::augment_args),
+    ("once", once::OnceArgs::augment_args),
+    ("elect", lock::ElectArgs::augment_args),
+    ("reserve", reserve::ReserveArgs::augment_args),
+    ("get", kv::GetArgs::augment_args),
+    ("put", kv::PutArgs::augment_args),
+    ("txn", call::TxnArgs::augment_args),
+    ("call", call::CallArgs::augment_args),
+    ("queue", with_verbs::<queue::QueueCommand>),
+    ("job", with_verbs::<job::JobCommand>),
+    ("pool", with_verbs::<pool::PoolCommand>),
+    ("config", with_verbs::<config::ConfigCommand>),
+    ("counter", with_verbs::<counter::CounterCommand>),
+    ("sequence", with_verbs::<counter::SequenceCommand>),
+];
+
 /// Commands that have no `--output` flag, because they print no server response.
 const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settle, guard sql, \
     guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, log \
@@ -324,12 +344,9 @@ pub fn command_line() -> clap::Command {
 /// Builds a clap command with only the subcommands that the arguments name. Adding the shared flags
 /// to all subcommands would take longer than most commands run.
 fn command_line_for(all: &[OsString]) -> clap::Command {
-    // `Cli::command` builds all subcommands, which would take a fifth of a member's startup time.
-    let cli = if all.get(1).is_some_and(|word| word == "serve") {
-        clap::Command::new("tenure")
-            .subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve")))
-    } else {
-        Cli::command()
+    let cli = match all.get(1).and_then(|word| frequent_command(word.to_str()?)) {
+        Some(command) => clap::Command::new("tenure").subcommand(command),
+        None => Cli::command(),
     };
     let is_named = |command: &&clap::Command| {
         command
@@ -341,6 +358,17 @@ fn command_line_for(all: &[OsString]) -> clap::Command {
     let root =
         clap::Command::new("tenure").version(env!("CARGO_PKG_VERSION")).propagate_version(true);
     with_shared_flags(root.subcommand_required(true).subcommands(named))
+}
+
+/// A command that scripts run again and again, without its help. `Cli::command` builds all
+/// commands, which takes much of the CPU time of a short one.
+fn frequent_command(word: &str) -> Option<clap::Command> {
+    let (name, augment) = FREQUENT_COMMANDS.iter().find(|(name, _)| *name == word)?;
+    Some(augment(clap::Command::new(name)))
+}
+
+fn with_verbs<T: Subcommand>(command: clap::Command) -> clap::Command {
+    T::augment_subcommands(command).subcommand_required(true)
 }
 
 fn with_shared_flags(cli: clap::Command) -> clap::Command {
@@ -750,6 +778,22 @@ mod tests {
                 !prints || is_tried || elsewhere.iter().any(|other| path.starts_with(other)),
                 "{path}"
             );
+        }
+    }
+
+    #[test]
+    fn a_frequent_command_has_the_arguments_of_its_full_definition() {
+        let parts = |command: &clap::Command| {
+            let arguments = Vec::from_iter(command.get_arguments());
+            let verbs = Vec::from_iter(command.get_subcommands());
+            let aliases = Vec::from_iter(command.get_all_aliases());
+            format!("{arguments:?} {verbs:?} {aliases:?} {}", command.is_subcommand_required_set())
+        };
+        let full = Cli::command();
+
+        for (name, _) in FREQUENT_COMMANDS {
+            let expected = parts(full.find_subcommand(name).unwrap());
+            assert!(parts(&frequent_command(name).unwrap()) == expected, "{name}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_client::grpc;
 use tenure_runtime::clock::unix_ms;
-use tenure_wire::tenure::v1::{self};
+use tenure_wire::tenure::v1;
 use tokio::time::{Instant, sleep};
 
 use super::{Alarm, Environment, Maintenance, Task, Writer, lock, random, read_header, response};

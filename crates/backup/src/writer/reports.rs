@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_client::{AuthToken, grpc};
 use tenure_machine::BACKUP_WAIT_MS;
 use tenure_wire::Method;
-use tenure_wire::tenure::v1::{self};
+use tenure_wire::tenure::v1;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 use tonic::transport::Channel;

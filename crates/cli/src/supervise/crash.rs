@@ -40,8 +40,8 @@ impl CommandExit {
     }
 }
 
-/// Reports a crash of a `service` or an `election`, after its process has left it. The command's own
-/// exit code matters more, so a failure is ignored.
+/// Reports a crash of a `service` or an `election`, after its process has left it. The command's
+/// own exit code matters more, so a failure is ignored.
 pub(crate) async fn report(common: &CommonArgs, client: &Client, crash: v1::CrashReportRequest) {
     let request = v1::CrashReportRequest { host: hostname(), ..crash };
     let _ = timeout(common.scale_timeout(REPORT_TIMEOUT), client.change(request)).await;

@@ -1,6 +1,6 @@
 //! The signals that the supervisor catches, and passes on to its command.
 
-use std::io::{self};
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;

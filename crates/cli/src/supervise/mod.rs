@@ -44,7 +44,7 @@ mod tree;
 mod watchdog;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self};
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{ExitCode, ExitStatus, Stdio};

@@ -110,7 +110,8 @@ pub(crate) fn is_alive(pid: &str) -> bool {
 
 // ---- The supervisor ----
 
-/// Runs other tests again with the code for macOS. `cargo xtask rust/macos --long` runs more of them.
+/// Runs other tests again with the code for macOS. `cargo xtask rust/macos --long` runs more of
+/// them.
 #[test]
 #[ignore = "needs ps"]
 fn commands_are_supervised_without_a_subreaper() {

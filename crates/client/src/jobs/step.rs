@@ -1,7 +1,7 @@
 //! The steps of a job: each runs once, and a later attempt of the job gets its stored outcome.
 //!
-//! A step is an idempotency record (`once/idempotent/mod.rs`) that belongs to its job. This file runs
-//! it, and reports its begin and its end to the handler's attempt (`attempt.rs`).
+//! A step is an idempotency record (`once/idempotent/mod.rs`) that belongs to its job. This file
+//! runs it, and reports its begin and its end to the handler's attempt (`attempt.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Work that runs once for each key.
 //!
-//! `idempotent.rs` begins a record, runs the work, and stores its outcome. Steps and web requests
+//! `idempotent` begins a record, runs the work, and stores its outcome. Steps and web requests
 //! are built on it.
 
 pub(crate) mod failure;

@@ -1,6 +1,6 @@
 //! Calls to the cluster: connections, logins, request ids, retries and errors.
 //!
-//! `client.rs` decides whether to send a call again, and `pipeline.rs` sends it.
+//! `client` decides whether to send a call again, and `pipeline.rs` sends it.
 
 pub(crate) mod abandoned;
 pub(crate) mod client;

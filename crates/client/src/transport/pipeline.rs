@@ -3,7 +3,7 @@
 //! Requests that arrive while a message is being written are sent together in the next one. Each
 //! caller learns what happened: it gets a response, or its request was never sent, or the
 //! connection broke after it was sent. This module never retries, because request ids are managed
-//! in `client.rs`.
+//! in `client`.
 //!
 //! If a request times out and nothing else arrives, the connection is closed. Once the client has
 //! chosen a cluster, it ignores members of other clusters.

@@ -5,8 +5,8 @@
 //! that outlives its program reports the death itself. It is only a crash if no other process
 //! serves or campaigns at that moment. An instance that was drained has been shut down on purpose.
 //!
-//! A crash is forgotten when a process returns, when someone dismisses it, or after a week. No other
-//! rule depends on it.
+//! A crash is forgotten when a process returns, when someone dismisses it, or after a week. No
+//! other rule depends on it.
 //!
 //! # Limits
 //!

@@ -1,9 +1,9 @@
 //! The index of a namespace's archived records: which record files have a slot at a position.
 //!
 //! It has an entry for each key, so its size decides how many keys fit into memory. A `BTreeSet`
-//! would take 26 bytes for each. Here, entries of 12 bytes are kept in sorted chunks that have little
-//! spare capacity, which comes to about 13. `ordered.rs` keeps all its chunks in one vector, which is
-//! too slow for tens of millions of random insertions.
+//! would take 26 bytes for each. Here, entries of 12 bytes are kept in sorted chunks that have
+//! little spare capacity, which comes to about 13. `ordered.rs` keeps all its chunks in one vector,
+//! which is too slow for tens of millions of random insertions.
 
 use std::collections::BTreeMap;
 

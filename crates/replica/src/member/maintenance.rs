@@ -2,7 +2,7 @@
 
 use tenure_machine::MemberId;
 
-use super::records::{self};
+use super::records;
 use super::timers::Timer;
 use super::{Member, QUIET_MS};
 use crate::clock::Millis;

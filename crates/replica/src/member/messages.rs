@@ -3,10 +3,10 @@
 use raft::eraftpb::{Message, MessageType};
 use tenure_machine::{Batch, MemberId, Origin, Ticket, Txn};
 
-use super::forks::{self};
+use super::forks;
 use super::guard::{self, DiscardReason, MessageChecker};
 use super::requests::weight;
-use super::torn_log::{self};
+use super::torn_log;
 use super::{Member, READ_NUMBERS, too_expensive};
 use crate::disk::Disk;
 use crate::effects::AdmissionError;

@@ -12,7 +12,7 @@ use crate::config::has_bug;
 use crate::disk::Disk;
 use crate::effects::{Effects, PollToken};
 use crate::fault::Fault;
-use crate::identity::{self};
+use crate::identity;
 use crate::log::log_bytes;
 
 impl<D: Disk> Member<D> {

@@ -31,7 +31,7 @@ use crate::common::{duration, lease, long_duration, one_of, parse_pair, quoted, 
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure};
 use crate::output::{ListArgs, show};
-use crate::supervise::{self};
+use crate::supervise;
 
 pub(crate) use self::output::{age_ms, print_record};
 pub(crate) use self::records::for_scope;

@@ -285,9 +285,10 @@ impl Attempt {
         self.inner.client.change(request).await
     }
 
-    /// Ends the attempt with an unknown outcome, and stores `reason`. [`Idempotent::on_unknown`](crate::once::idempotent::Idempotent::on_unknown)
-    /// decides what the next caller gets. If the result becomes known later, the attempt can still
-    /// be [completed](Attempt::complete), unless another one has replaced it.
+    /// Ends the attempt with an unknown outcome, and stores `reason`.
+    /// [`Idempotent::on_unknown`](crate::Idempotent::on_unknown) decides what the
+    /// next caller gets. If the result becomes known later, the attempt can still be
+    /// [completed](Attempt::complete), unless another one has replaced it.
     ///
     /// # Errors
     /// The errors of [`Attempt::complete`].

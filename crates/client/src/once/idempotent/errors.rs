@@ -24,13 +24,14 @@ pub enum ResultKind {
 pub enum Failure {
     /// Nothing was done, so the work may be tried again at once.
     Retryable(BoxError),
-    /// The work may have been done, so [`Idempotent::on_unknown`](crate::once::idempotent::Idempotent::on_unknown) decides what the next caller
-    /// gets.
+    /// The work may have been done, so
+    /// [`Idempotent::on_unknown`](crate::Idempotent::on_unknown) decides what the
+    /// next caller gets.
     Unknown(BoxError),
     /// The work failed permanently. This and all later callers get [`RunError::Failed`].
     ///
-    /// If the attempt [follows an unknown outcome](Attempt::follows_unknown), this counts only with
-    /// the [status](StoredResult::status) 402. Otherwise the outcome stays unknown.
+    /// If the attempt [follows an unknown outcome](crate::Attempt::follows_unknown), this counts
+    /// only with the [status](StoredResult::status) 402. Otherwise the outcome stays unknown.
     Final(StoredResult),
 }
 
@@ -39,7 +40,8 @@ impl Failure {
     /// an `anyhow::Error`.
     ///
     /// If the other system accepts idempotency keys, an unknown outcome needs no person: send it
-    /// the [effect key](Attempt::effect_key), and set [`OnUnknown::Retry`](tenure_wire::tenure::v1::OnUnknown::Retry).
+    /// the [effect key](crate::Attempt::effect_key), and set
+    /// [`OnUnknown::Retry`](crate::OnUnknown::Retry).
     pub fn of(error: impl Into<BoxError>) -> Self {
         let error = error.into();
         // Nested work only knows that its own effect did not happen.
@@ -75,7 +77,7 @@ impl<E: std::error::Error + Send + Sync + 'static> From<E> for Failure {
     }
 }
 
-/// Why [`Idempotent::run`](crate::once::idempotent::Idempotent::run) has no result.
+/// Why [`Idempotent::run`](crate::Idempotent::run) has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Another caller is doing the work, and did not finish within the wait.
@@ -87,16 +89,17 @@ pub enum RunError {
     /// The work failed, and no result is stored.
     #[error("{0}")]
     Work(#[source] BoxError),
-    /// The work failed permanently: its error was [declared](Idempotent::fails_with), it returned
-    /// [`Failure::Final`], it was decided so, or a command under `tenure once` failed.
+    /// The work failed permanently: its error was [declared](crate::Idempotent::fails_with), it
+    /// returned [`Failure::Final`], it was decided so, or a command under `tenure once` failed.
     #[error("{0}")]
     Failed(Box<StoredFailure>),
     /// A [step](crate::Delivery::step) has no stored outcome because of this error, so the attempt
     /// of its job has ended.
     #[error("{0}")]
     AttemptEnded(#[source] Arc<RunError>),
-    /// The work counts as done only because of [`OnUnknown::Skip`](tenure_wire::tenure::v1::OnUnknown::Skip), so it has no result
-    /// of the requested type.
+    /// The work counts as done only because of
+    /// [`OnUnknown::Skip`](crate::OnUnknown::Skip), so it has no result of the
+    /// requested type.
     #[error(
         "the work counts as done, but its outcome is unknown: it has no result, and may never have \
          run"

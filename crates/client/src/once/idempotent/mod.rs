@@ -204,7 +204,7 @@ const ATTEMPT_TTL: Duration = Duration::from_secs(15);
 
 setters! { impl Idempotent;
     /// Identifies the request: a different one under the same key is refused with
-    /// [`Code::Mismatch`](crate::transport::error::Code::Mismatch).
+    /// [`Code::Mismatch`](crate::Code::Mismatch).
     fn fingerprint(it, fingerprint: Fingerprint) {
         it.request.fingerprint = Some(fingerprint.into())
     }
@@ -219,7 +219,8 @@ setters! { impl Idempotent;
     }
 
     /// How long the key is remembered after its completion, if that is longer than the result's
-    /// retention. Once the result has expired, callers get [`Code::ResultNotRetained`](crate::transport::error::Code::ResultNotRetained).
+    /// retention. Once the result has expired, callers get
+    /// [`Code::ResultNotRetained`](crate::Code::ResultNotRetained).
     fn key_retention(it, retention: Duration) { it.request.key_retention_ms = millis(retention) }
 
     /// A human-readable description of the request or its sender, for listings. At most 256 bytes.
@@ -230,8 +231,9 @@ setters! { impl Idempotent;
     fn wait(it, wait: Duration) { it.request.wait_ms = millis(wait) }
 
     /// What the next caller gets if it is unknown whether this attempt has done the work.
-    /// By default, a person must decide ([`Code::NeedsReconcile`](crate::transport::error::Code::NeedsReconcile)). [`OnUnknown::Retry`] is for
-    /// work that may be done twice.
+    /// By default, a person must decide
+    /// ([`Code::NeedsReconcile`](crate::Code::NeedsReconcile)).
+    /// [`OnUnknown::Retry`] is for work that may be done twice.
     fn on_unknown(it, on_unknown: OnUnknown) { it.request.on_unknown = on_unknown.into() }
 
     /// Says that the keys are those of a webhook's events, which their provider keeps. With
@@ -291,7 +293,7 @@ impl Idempotent {
     /// Reads one record.
     ///
     /// # Errors
-    /// [`Code::NotFound`](crate::transport::error::Code::NotFound).
+    /// [`Code::NotFound`](crate::Code::NotFound).
     pub async fn get(&self, key: &str) -> Result<v1::IdempotencyRecord, Error> {
         let request = v1::IdempotencyGetRequest {
             key: key.to_owned(),
@@ -306,8 +308,10 @@ impl Idempotent {
     /// you have checked; 0 means the newest.
     ///
     /// # Errors
-    /// [`Code::InFlight`](crate::transport::error::Code::InFlight) if it is running, [`Code::Conflict`](crate::transport::error::Code::Conflict) if it has a result, [`Code::Fenced`](crate::transport::error::Code::Fenced)
-    /// if a newer one exists, [`Code::NotFound`](crate::transport::error::Code::NotFound).
+    /// [`Code::InFlight`](crate::Code::InFlight) if it is running,
+    /// [`Code::Conflict`](crate::Code::Conflict) if it has a result,
+    /// [`Code::Fenced`](crate::Code::Fenced) if a newer one exists,
+    /// [`Code::NotFound`](crate::Code::NotFound).
     pub async fn reconcile(
         &self,
         key: &str,

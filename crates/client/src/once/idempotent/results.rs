@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use tenure_wire::tenure::v1::{self};
+use tenure_wire::tenure::v1;
 
 use super::BODY_BYTES_MAX;
 use crate::transport::declare::{FromWire, either, mirror};
 
 mirror! {
-    /// Identifies a request, to detect a different one under the same key ([`Code::Mismatch`](crate::transport::error::Code::Mismatch)).
+    /// Identifies a request, to detect a different one under the same key
+    /// ([`Code::Mismatch`](crate::Code::Mismatch)).
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Fingerprint from print: v1::Fingerprint {
         /// Names the algorithm and its version. Fingerprints of different algorithms cannot be

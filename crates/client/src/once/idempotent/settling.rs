@@ -44,7 +44,7 @@ impl fmt::Debug for SettleHook {
 impl Idempotent {
     /// Sets a function that finds out whether an earlier attempt did its work, for example by
     /// asking the provider. It is called instead of failing with [`Code::NeedsReconcile`], at most
-    /// once for each call. It needs [`OnUnknown::Ask`](tenure_wire::tenure::v1::OnUnknown::Ask).
+    /// once for each call. It needs [`OnUnknown::Ask`](crate::OnUnknown::Ask).
     ///
     /// A request that has timed out may still be under way. So only return [`Decision::Release`]
     /// once the attempt is too old for that.

@@ -20,15 +20,15 @@ use super::{Client, is_unavailable};
 use crate::transport::clock::BootTime;
 use crate::transport::dns::HostName;
 use crate::transport::error::{Code, Error, Problem, read_error};
-use crate::transport::grpc::{self};
+use crate::transport::grpc;
 use crate::transport::pipeline::{Call, CallResponse, SendError, wrong_cluster};
 use crate::transport::remote::Remote;
 
-/// With [`ClientOptions::fail_fast`](crate::transport::client::ClientOptions::fail_fast), how long to wait for a server that refuses connections: it
-/// may be starting.
+/// With [`ClientOptions::fail_fast`](crate::ClientOptions::fail_fast), how long
+/// to wait for a server that refuses connections: it may be starting.
 const FAIL_FAST_REFUSED: Duration = Duration::from_millis(250);
-/// With [`ClientOptions::fail_fast`](crate::transport::client::ClientOptions::fail_fast), how long to wait for a cluster without a leader. An election
-/// usually takes less.
+/// With [`ClientOptions::fail_fast`](crate::ClientOptions::fail_fast), how long
+/// to wait for a cluster without a leader. An election usually takes less.
 const FAIL_FAST_LEADERLESS: Duration = Duration::from_millis(750);
 /// The maximum number of times that one call logs in again after its token has expired.
 const LOGINS_MAX: u32 = 4;
@@ -107,7 +107,7 @@ impl Client {
     }
 
     /// Subscribes to the reason for the current outage. It stays `None` if
-    /// [`ClientOptions::on_outage`](crate::transport::client::ClientOptions::on_outage) is set.
+    /// [`ClientOptions::on_outage`](crate::ClientOptions::on_outage) is set.
     pub(crate) fn unreported_outages(&self) -> watch::Receiver<Option<String>> {
         self.inner.outage.unreported()
     }
@@ -119,7 +119,8 @@ impl Client {
     }
 
     /// When to abandon a call that started at `began` and has failed on every attempt: at `until`,
-    /// or sooner with [`ClientOptions::fail_fast`](crate::transport::client::ClientOptions::fail_fast).
+    /// or sooner with
+    /// [`ClientOptions::fail_fast`](crate::ClientOptions::fail_fast).
     pub(super) fn give_up_at(&self, began: Instant, until: Instant, leaderless: bool) -> Instant {
         if !self.should_fail_fast() {
             return until;

@@ -18,7 +18,8 @@ use crate::web::content::{FORGERY_TOKENS, add, add_content, form_decoded, parame
 /// pointers (RFC 6901) such as `/sent_at`.
 ///
 /// It is the SHA-256 of these parts in this order, each after its length in bytes (8 bytes, big
-/// endian). Computing it takes at most [`MEMORY_PER_BODY_BYTE`](crate::web::http::MEMORY_PER_BODY_BYTE) times the size of the body.
+/// endian). Computing it takes at most
+/// [`MEMORY_PER_BODY_BYTE`](crate::http::MEMORY_PER_BODY_BYTE) times the size of the body.
 #[must_use]
 pub fn fingerprint(
     parts: &Parts,

@@ -45,7 +45,7 @@ pub enum KeyError {
     Guessable,
 }
 
-/// Lets the error be the reason of a [`Rejection`](crate::web::http::Rejection).
+/// Lets the error be the reason of a [`Rejection`](crate::http::Rejection).
 impl From<KeyError> for String {
     fn from(error: KeyError) -> Self {
         error.to_string()
@@ -88,7 +88,7 @@ pub fn check_key(key: &str) -> Result<(), KeyError> {
 }
 
 /// Checks the key of an anonymous caller. All anonymous callers share one scope, so their keys must
-/// be long. Only a random one gets its response again: see [`Claim`].
+/// be long. Only a random one gets its response again: see [`Claim`](super::Claim).
 ///
 /// # Errors
 /// The key is too short.

@@ -70,7 +70,7 @@ mod waiters;
 
 use std::borrow::Cow;
 
-use tenure_wire::tenure::v1::{self};
+use tenure_wire::tenure::v1;
 
 use self::checks::sort_fields;
 use self::replies::fenced;

@@ -1,6 +1,6 @@
 //! The replies and refusals that describe an idempotency record.
 
-use tenure_wire::tenure::v1::{self};
+use tenure_wire::tenure::v1;
 use v1::IdempotencyBeginRequest as Begin;
 use v1::idempotency_begin_reply::Result as BeginResult;
 

@@ -1,6 +1,6 @@
 //! Callers that wait for the running attempt of an idempotency record.
 
-use tenure_wire::tenure::v1::{self};
+use tenure_wire::tenure::v1;
 use v1::IdempotencyBeginRequest as Begin;
 use v1::idempotency_begin_reply::Result as BeginResult;
 

@@ -1,9 +1,9 @@
 //! The slots of a record file, packed without dropping a bit.
 //!
 //! The hashes of a slot are random, so they keep their 36 bytes. Its numbers resemble those of its
-//! neighbours: times and tokens are close, and most slots share their retentions and status. So each
-//! number is a column, with as few bits as this file needs. A typical slot takes 41 bytes, and one
-//! whose numbers are all unrelated about 80.
+//! neighbours: times and tokens are close, and most slots share their retentions and status. So
+//! each number is a column, with as few bits as this file needs. A typical slot takes 41 bytes, and
+//! one whose numbers are all unrelated about 80.
 //!
 //! Only memory is packed. A snapshot has the list of whole slots.
 
