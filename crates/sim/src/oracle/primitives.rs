@@ -624,8 +624,10 @@ impl PrimitiveOracle {
         match &reply.result {
             Some(Granted(granted)) => self.grant(call, key, granted.attempt, granted.attempt_no),
             Some(Replay(replay)) => {
-                if replay.finished_ms >= retention_ms(key) {
-                    return Err(format!("{key} is replayed after {} ms", replay.finished_ms));
+                // A retention runs in log time, but `finished_ms` includes the outages.
+                let left = replay.retention_remaining_ms;
+                if !(1..=retention_ms(key)).contains(&left) {
+                    return Err(format!("{key} is replayed with {left} ms of its retention left"));
                 }
                 let result = replay.result.clone().unwrap_or_default();
                 self.result(key, result, replay.attempt, at.max(replay.attempt))
