@@ -225,7 +225,7 @@ impl Shell {
             ("TENURE_GATE_LISTEN", &self.gate),
         ]);
         bash.env("TENURE_CONTEXTS", here.join("contexts.toml")).env("TMPDIR", here);
-        bash.env("XDG_DATA_HOME", here);
+        bash.env("HOME", here).env("XDG_DATA_HOME", here);
         if script.contains(" serve") {
             bash.env("TENURE_LISTEN", "127.0.0.1:0").env("TENURE_PEER_LISTEN", free_address());
         }

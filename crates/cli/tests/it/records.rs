@@ -121,7 +121,10 @@ fn the_pages_of_a_list_form_one_table_or_document() {
     ];
     for document in documents {
         assert_eq!(document["jobs"][1_049]["key"], "order-1049");
-        assert_eq!(document["jobs"][1_049]["id"], document["next"]);
+        assert_eq!(
+            document["next"],
+            format!("{} q", document["jobs"][1_049]["id"].as_str().unwrap())
+        );
     }
     let story = ok(&server.address, &["find", "order-1004"]);
     assert!(["ready", "a\\nb", "enqueued"].iter().all(|part| story.contains(part)), "{story}");

@@ -396,6 +396,7 @@ fn reads(world: &mut World) {
     world.read(FEW, m!(SearchRequest, key: name));
     world.read(PAGE, m!(JobListRequest, queue: "failing", state: "all"));
     world.read(CROWD, m!(JobListRequest, queue: "failing", state: "all", key_contains: "nothing"));
+    world.read(CROWD, m!(JobListRequest, all_queues: true, state: "dead"));
     world.read(PAGE, m!(ServiceListRequest));
     world.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
     world.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));
@@ -580,6 +581,11 @@ fn counters_and_pools(world: &mut World) {
     world.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
     world.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
 
+    world.call(FEW, m!(PoolConfigureRequest, name: "stock", key_retention_ms: HOUR_MS));
+    world.run(m!(ReserveRequest, pool: "stock", quantity: 1u64, key: "order", confirm: true));
+    world.read(FEW, m!(ReservationGetRequest, pool: "stock", key: "order"));
+    world.read(EXAMINED, m!(PoolSalesRequest, name: "stock"));
+
     // The reservation on the first pool has to wait; the one on the second pool is granted at once.
     for pool in [name, "stock"] {
         let request = meta(world.request());
@@ -682,6 +688,14 @@ fn services_and_schedules(world: &mut World) {
     world.call(FEW, m!(ServiceDrainRequest, service: "web", instance: "new"));
     world.call(FEW, m!(ServiceDeregisterRequest, service: "web", instance: "new"));
 
+    for number in 0..2 * PAGE {
+        world.run(m!(CrashReportRequest, kind: "election", name: format!("gone-{number}")));
+    }
+    world.call(FEW, m!(CrashReportRequest, kind: "service", name: "web"));
+    world.call(FEW, m!(CrashReportRequest, kind: "service", name: "gone"));
+    world.call(FEW, m!(CrashDismissRequest, kind: "service", name: "gone"));
+    world.read(EXAMINED, m!(CrashListRequest));
+
     world.call(FEW, schedule("new"));
     let name = "new".into();
     let changed = world.machine.revision();
@@ -702,6 +716,7 @@ fn services_and_schedules(world: &mut World) {
     world.user = WORKER;
 
     world.call(FEW, m!(ScheduleRunRequest, name: "new"));
+    world.call(FEW, m!(ScheduleDismissRequest, name: "new"));
     world.call(FEW, m!(SchedulePauseRequest, name: "new"));
     world.call(FEW, m!(ScheduleResumeRequest, name: "new"));
     world.call(FEW, m!(ScheduleDeleteRequest, name: "new"));
