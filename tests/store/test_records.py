@@ -50,11 +50,11 @@ def test_nothing_is_dropped_until_every_member_has_the_store(store):
 
 def test_a_store_relieves_a_state_that_is_above_its_memory_limit(store):
     with Member() as member:
-        keys = member.fill(9)
+        keys = member.fill(18)
         member.flags += ["--memory-hard-limit=800KiB", "--memory-soft-limit=800KiB"]
         member.restart(None)
         until(lambda: member.send("kv:put", key=f"{uuid.uuid4()}").get("code") == "QUOTA", "the lower limit")
-        member.restart(store.url, window=2_000_000).await_drop(2 * FILE)
+        member.restart(store.url, window=2_000_000).await_drop(4 * FILE)
         member.pay("new")
         member.assert_paid(keys[0])
 
