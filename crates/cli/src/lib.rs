@@ -361,7 +361,7 @@ fn command_line_for(all: &[OsString]) -> clap::Command {
 }
 
 /// A command that scripts run again and again, without its help. `Cli::command` builds all
-/// commands, which takes much of the CPU time of a short one.
+/// commands, which takes a tenth of the CPU time of a short one.
 fn frequent_command(word: &str) -> Option<clap::Command> {
     let (name, augment) = FREQUENT_COMMANDS.iter().find(|(name, _)| *name == word)?;
     Some(augment(clap::Command::new(name)))
