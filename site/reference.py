@@ -14,7 +14,7 @@ import urllib.error
 import urllib.request
 import uuid
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "tests"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "tests/harness"))
 import launch
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]

@@ -1,6 +1,6 @@
 package tenure
 
-// The parts of the three rules that are specific to Go. tests/conformance covers the others.
+// The parts of the three rules that are specific to Go. tests/clients/conformance covers the others.
 
 import (
 	"context"

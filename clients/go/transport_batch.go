@@ -8,7 +8,7 @@ package tenure
 // sent later.
 //
 // The batcher manages its own connections, because http.Transport passes each request through three
-// goroutines. With it, a single enqueue in tests/jobs costs the client 20 to 30% more CPU time.
+// goroutines. With it, a single enqueue in tests/benchmarks/jobs costs the client 20 to 30% more CPU time.
 
 import (
 	"bufio"

@@ -1,6 +1,6 @@
 package tenure
 
-// What counts as an outage. All clients agree on that: see tests/conformance/outages.json.
+// What counts as an outage. All clients agree on that: see tests/clients/conformance/outages.json.
 
 import (
 	"context"

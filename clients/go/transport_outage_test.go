@@ -22,7 +22,7 @@ func TestOutagesAreThoseOfTheSharedTable(t *testing.T) {
 		}
 		Refusals struct{ Outage, Other []Code }
 	}
-	text, err := os.ReadFile("../../tests/conformance/outages.json")
+	text, err := os.ReadFile("../../tests/clients/conformance/outages.json")
 	check(t, err)
 	check(t, json.Unmarshal(text, &table))
 

@@ -20,7 +20,7 @@ import (
 
 // These rules decide which requests are the same, and to whom their keys belong. They are the same
 // in all clients and in the gate. docs/guides/middleware.md explains them, and
-// tests/conformance/idempotency.json has examples, with which all of them are tested.
+// tests/clients/conformance/idempotency.json has examples, with which all of them are tested.
 
 const (
 	// If the rules change, the name must change, too: fingerprints of different rules cannot be

@@ -12,7 +12,7 @@ import (
 // readExamples reads the examples with which all clients and the gate are tested.
 func readExamples(t *testing.T, sections any) {
 	t.Helper()
-	text, err := os.ReadFile("../../tests/conformance/idempotency.json")
+	text, err := os.ReadFile("../../tests/clients/conformance/idempotency.json")
 	check(t, err)
 	check(t, json.Unmarshal(text, sections))
 }

@@ -1,6 +1,6 @@
 """The driver for the conformance suite: reads one call from each line, and writes its result.
 
-`tests/conformance` starts it. Its README describes the calls.
+`tests/clients/conformance` starts it. Its README describes the calls.
 """
 
 import asyncio

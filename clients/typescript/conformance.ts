@@ -1,5 +1,5 @@
 // The driver for the conformance suite. It reads calls as lines of JSON, and writes the outcome of
-// each one when it ends. `tests/conformance` describes the calls.
+// each one when it ends. `tests/clients/conformance` describes the calls.
 
 import { AsyncResource } from "node:async_hooks";
 import http from "node:http";

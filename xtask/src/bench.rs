@@ -17,13 +17,10 @@ pub(crate) const BENCHMARKS: &[Suite] = &[
     suite("waits", &[], "", |t, args| measure(t, "waits", args)),
     suite("outbox", &[PYTHON, POSTGRESQL], "", |t, args| {
         let python = tools::own_python(t)? + "/bin/python";
-        crate::clients::with_member(t, "")?.run(&python, "tests/outbox/proof.py", args)
+        crate::clients::with_member(t, "")?.run(&python, "tests/benchmarks/outbox/run.py", args)
     }),
     suite("store", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
-    suite("dbos", &[PYTHON, POSTGRESQL], "", |t, args| {
-        let (server, args) = tools::chosen_server(t, args)?;
-        t.with("TENURE", &server).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
-    }),
+    suite("dbos", &[PYTHON, POSTGRESQL], "", |t, args| compare_with_peers(t, "dbos", args)),
     suite("jobs", &[PYTHON, NODE, GO, POSTGRESQL, REDIS], "", jobs),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| {
         in_rounds(|| measure(t, "peers", args))
@@ -31,7 +28,7 @@ pub(crate) const BENCHMARKS: &[Suite] = &[
     suite("followers", &[GO], "", |t, args| {
         let (server, args) = tools::chosen_server(t, args)?;
         t.with("TENURE", &server).run(
-            &tools::build_go(t, "tests", "./conformance/fleet", "fleet")?,
+            &tools::build_go(t, "tests", "./benchmarks/followers", "followers")?,
             "",
             args,
         )
@@ -63,19 +60,24 @@ fn costs(t: &Runner, args: &[&str]) -> Result {
     crate::clients::build_typescript(t)?;
 
     let t = t.with("TENURE", &server).with("TENURE_BENCH", &rust).with("GO_COSTS", &go);
-    t.with("PYTHONPATH", "tests:tests/store").run(&python, "tests/benchmarks/costs/run.py", args)
+    t.with("PYTHONPATH", "tests/harness").run(&python, "tests/benchmarks/costs/run.py", args)
 }
 
 /// Compares our workers with other job queues, and with Restate and DBOS.
 fn jobs(t: &Runner, args: &[&str]) -> Result {
-    let (server, args) = tools::chosen_server(t, args)?;
-
     crate::clients::build_typescript(t)?;
-    tools::node_modules(t, "tests/jobs")?;
-    let go_program = tools::build_go(t, "tests/jobs", ".", "go-jobs")?;
+    tools::node_modules(t, "tests/benchmarks/jobs")?;
+    let go_program = tools::build_go(t, "tests/benchmarks/jobs", ".", "go-jobs")?;
+    compare_with_peers(&t.with("GO_JOBS", &go_program), "jobs", args)
+}
 
-    let t = t.with("TENURE", &server).with("GO_JOBS", &go_program);
-    t.run(&tools::job_peers(&t)?, "tests/jobs/proof.py", args)
+/// Runs one of the comparisons that share `tests/benchmarks/servers.py`.
+fn compare_with_peers(t: &Runner, name: &str, args: &[&str]) -> Result {
+    let (server, args) = tools::chosen_server(t, args)?;
+    let python = tools::job_peers(t)?;
+
+    let t = t.with("TENURE", &server).with("PYTHONPATH", "tests/harness:tests/benchmarks");
+    t.run(&python, &format!("tests/benchmarks/{name}/run.py"), args)
 }
 
 /// Compares our clients with the Redis clients.

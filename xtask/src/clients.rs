@@ -68,14 +68,18 @@ pub(crate) const MISHAPS: Suite =
         build_typescript(t)?;
         with_member(t, "")?.run(
             &(tools::own_python(t)? + "/bin/python"),
-            "tests/mishaps/run.py",
+            "tests/clients/mishaps/run.py",
             args,
         )
     });
 
 /// Follows the guide for deployments under load.
 pub(crate) const DEPLOY: Suite = suite("own-clients/deploy", &[PYTHON, CURL], "-n 3", |t, args| {
-    with_member(t, "tests/deploy")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
+    with_member(t, "tests/operations/deploy")?.run(
+        &(tools::own_python(t)? + "/bin/pytest"),
+        "-q",
+        args,
+    )
 });
 
 /// The tests of the billing example. `chaos` bills 300 customers under faults instead.
@@ -135,12 +139,20 @@ pub(crate) const LONG: &[Suite] = &[
 
 fn page(t: &Runner, args: &[&str]) -> Result {
     // pytest cuts the reason of a failure to the width of the terminal.
-    with_member(t, "tests/page")?.with("COLUMNS", "300").run(&tools::page_tests(t)?, "-q", args)
+    with_member(t, "tests/operations/page")?.with("COLUMNS", "300").run(
+        &tools::page_tests(t)?,
+        "-q",
+        args,
+    )
 }
 
 fn conformance(t: &Runner, args: &[&str]) -> Result {
-    let program = build_go(t, "tests", "./conformance", "conformance")?;
-    t.plain().in_directory("tests").run("go", "test -vet=off ./conformance ./proxy", &[])?;
+    let program = build_go(t, "tests", "./clients/conformance", "conformance")?;
+    t.plain().in_directory("tests").run(
+        "go",
+        "test -vet=off ./clients/conformance ./harness/proxy",
+        &[],
+    )?;
     build_go(t, "clients/go/cmd/conformance", ".", "go-conformance")?;
     tools::own_python(t)?;
     build_typescript(t)?;

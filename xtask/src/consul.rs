@@ -38,7 +38,7 @@ pub(crate) const LONG: &[Suite] = &[
         )
     }),
     suite("consul/node", &[PYTHON, NODE], "test_node.py", |t, args| {
-        tools::node_modules(t, "tests/consul/node")?;
+        tools::node_modules(t, "tests/protocols/consul/node")?;
         pytest(&with_tenure(t)?, args)
     }),
     suite("consul/dns", &[PYTHON, DIG, HAPROXY], "test_dns.py", |t, args| {
@@ -52,7 +52,8 @@ pub(crate) const LONG: &[Suite] = &[
     }),
     suite("consul/spring", &[PYTHON, JAVA], "test_spring.py", |t, args| {
         pytest(
-            &with_tenure(t)?.with("JARS", &tools::jars(t, "consul-spring", "tests/consul/spring")?),
+            &with_tenure(t)?
+                .with("JARS", &tools::jars(t, "consul-spring", "tests/protocols/consul/spring")?),
             args,
         )
     }),
@@ -76,13 +77,13 @@ fn pytest(t: &Runner, args: &[&str]) -> Result {
 }
 
 fn with_tenure(t: &Runner) -> Result<Runner> {
-    with_member(t, "tests/consul")
+    with_member(t, "tests/protocols/consul")
 }
 
 /// A runner for suites that also start the real Consul.
 fn with_consul(t: &Runner) -> Result<Runner> {
     Ok(with_tenure(t)?.with(
         "CONSUL",
-        &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?,
+        &build_go(t, "tests/protocols/consul/real", "github.com/hashicorp/consul", "consul")?,
     ))
 }

@@ -61,9 +61,13 @@ pub(crate) const PROOFS: &[Suite] = &[
 fn prove_chart(t: &Runner, args: &[&str]) -> Result {
     // The script writes this file last.
     if !std::path::Path::new(&path("target/tools/kubernetes/bin/nft")).exists() {
-        t.run(&path("tests/chart/install-tools"), "", &[])?;
+        t.run(&path("tests/operations/chart/install-tools"), "", &[])?;
     }
-    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/chart/proof.py", args)
+    with_member(t, "")?.run(
+        &(tools::own_python(t)? + "/bin/python"),
+        "tests/operations/chart/proof.py",
+        args,
+    )
 }
 
 /// Installs every package into an empty system or project, and tests it there. `--quick` skips the
@@ -92,7 +96,7 @@ pub(crate) const PACKAGES: Suite =
 /// Evaluates the alert rules and the queries of the Grafana dashboard.
 pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], "", |t, args| {
     // Any environment with pytest will do.
-    with_member(t, "tests/monitoring")?.run(
+    with_member(t, "tests/operations/monitoring")?.run(
         &tools::python_consul(t)?,
         "-q -p no:cacheprovider",
         args,
@@ -102,7 +106,11 @@ pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], ""
 /// The record store with real databases.
 pub(crate) const STORE: Suite =
     suite("store", &[PYTHON, POSTGRESQL, OPENSSL, PGBOUNCER], "-n 3", |t, args| {
-        with_member(t, "tests/store")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
+        with_member(t, "tests/faults/store")?.run(
+            &(tools::own_python(t)? + "/bin/pytest"),
+            "-q",
+            args,
+        )
     });
 
 pub(crate) const STORE_SAMPLE: Suite =
@@ -110,12 +118,20 @@ pub(crate) const STORE_SAMPLE: Suite =
 
 /// Counts double charges while the record store is turned on, killed, failed over and rebalanced.
 pub(crate) const STORE_FAULTS: Suite = suite("store", &[PYTHON, POSTGRESQL], "", |t, args| {
-    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/store/proof.py", args)
+    with_member(t, "")?.run(
+        &(tools::own_python(t)? + "/bin/python"),
+        "tests/faults/store/proof.py",
+        args,
+    )
 });
 
 /// Destroys and restores a cluster for each way to start one.
 pub(crate) const RESTORE: Suite = suite("restore", &[PYTHON], "-n 5", |t, args| {
-    with_member(t, "tests/restore")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
+    with_member(t, "tests/faults/restore")?.run(
+        &(tools::own_python(t)? + "/bin/pytest"),
+        "-q",
+        args,
+    )
 });
 
 /// Builds the documentation site in `target/site`.

@@ -7,9 +7,9 @@ use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, built, ours};
 
 pub(crate) const DIFF: Suite =
-    suite("diff-etcd", &[GO], "-seeds 60", |t, args| with_etcd(t, "diff", args));
+    suite("diff-etcd", &[GO], "-seeds 60", |t, args| with_etcd(t, "protocols/etcd/diff", args));
 pub(crate) const KILL_LOOP: Suite =
-    suite("kill-loop", &[GO], "-rounds 15", |t, args| with_etcd(t, "killloop", args));
+    suite("kill-loop", &[GO], "-rounds 15", |t, args| with_etcd(t, "faults/killloop", args));
 pub(crate) const E2E: Suite = suite("e2e", &[GO, ROOT], "-sample -minimal", e2e);
 pub(crate) const CLUSTER: Suite = suite("cluster", &[GO, IP, ROOT], "-duration 1m", cluster);
 /// Checks that the cluster suite notices planted bugs.
@@ -23,7 +23,7 @@ pub(crate) const UPGRADE_SELFCHECK: Suite =
 pub(crate) const GO_CLIENT: Suite = suite("etcd-clients/go", &[GO, SQLITE], "", |t, args| {
     t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run(
         "go",
-        "test -count=1 ./etcd/clients/... ./locks",
+        "test -count=1 ./protocols/etcd/clients/... ./protocols/locks",
         args,
     )
 });
@@ -37,11 +37,11 @@ pub(crate) const OTHER_CLIENTS: &[Suite] = &[
     }),
     suite("etcd-clients/node", &[GO, NODE], "", |t, args| node(t, args)?.run(t, "")),
     suite("etcd-clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
-    suite("etcd-clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
-    suite("etcd-clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
+    suite("etcd-clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "protocols/etcd/ctl", args)),
+    suite("etcd-clients/move", &[GO], "", |t, args| with_etcd(t, "protocols/etcd/move", args)),
     suite("etcd-clients/start", &[PYTHON], "test_start.py", |t, args| {
         // Any environment with pytest will do.
-        crate::clients::with_member(t, "tests/etcd")?.run(
+        crate::clients::with_member(t, "tests/protocols/etcd")?.run(
             &tools::python_consul(t)?,
             "-q -p no:cacheprovider",
             args,
@@ -66,7 +66,7 @@ pub(crate) const LONG: &[Suite] = &[
     }),
     // Unlike the short version of this suite, this one uses TLS and requires the client to log in.
     suite("etcd-clients/go", &[GO, SQLITE], "", |t, args| {
-        beside(t, "tests", &format!("{SECURE} go test -count=1 ./etcd/clients/go"), args)
+        beside(t, "tests", &format!("{SECURE} go test -count=1 ./protocols/etcd/clients/go"), args)
     }),
     suite("etcd-clients/rust", &[GO, PROTOC], "", |t, args| {
         ClientTests::new("rust", &[env!("CARGO"), "test", "--test", "secured", "--"], args)
@@ -92,7 +92,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("kubernetes", &[GO], "", |t, args| {
         let server = build_go(
             t,
-            "tests/etcd/kube-apiserver",
+            "tests/protocols/etcd/kube-apiserver",
             "k8s.io/kubernetes/cmd/kube-apiserver",
             "kube-apiserver",
         )?;
@@ -119,25 +119,26 @@ fn with_members(t: &Runner) -> Result<Runner> {
     Ok(t.with("SUBJECT_CMD", &command).with("TENURE_CLUSTER_SECRET", TEST_SECRET))
 }
 
-/// Runs a program of `tests/etcd`, with the real etcd as the reference and Tenure as the subject.
-fn with_etcd(t: &Runner, program: &str, args: &[&str]) -> Result {
+/// Runs a program in `tests`, with the real etcd as the reference and Tenure as the subject.
+fn with_etcd(t: &Runner, package: &str, args: &[&str]) -> Result {
+    let program = package.rsplit('/').next().unwrap_or(package);
     let t = t
         .in_directory("tests")
         .with("REF_CMD", &tools::etcd(t)?)
         .with("SUBJECT_CMD", &lone_member(t)?);
     let t = t.with("ETCDCTL", &built("etcdctl")).with("ETCDUTL", &built("etcdutl"));
-    t.run(&build_go(&t, "tests", &format!("./etcd/{program}"), program)?, "", args)
+    t.run(&build_go(&t, "tests", &format!("./{package}"), program)?, "", args)
 }
 
 /// Runs etcd's own end-to-end tests, with `tenure` in place of the `etcd` binary.
 fn e2e(t: &Runner, args: &[&str]) -> Result {
     tools::etcd(t)?;
     let t = t
-        .in_directory("tests/etcd/e2e")
+        .in_directory("tests/protocols/etcd/e2e")
         .with("ETCD", &ours(t, "tenure")?)
         .with("ETCD_TOOLS", &built(""));
     t.with("TENURE_CLUSTER_SECRET", TEST_SECRET).run(
-        &build_go(&t, "tests/etcd/e2e", ".", "e2e")?,
+        &build_go(&t, "tests/protocols/etcd/e2e", ".", "e2e")?,
         "",
         args,
     )
@@ -162,10 +163,11 @@ fn cluster_of(t: &Runner, binary: &str, args: &[&str]) -> Result {
         .in_directory("tests")
         .with("CLUSTER_CMD", &member)
         .with("TENURE_CLUSTER_SECRET", TEST_SECRET);
-    t.run(&build_go(&t, "tests", "./cluster", "cluster")?, "", args)
+    t.run(&build_go(&t, "tests", "./faults/cluster", "cluster")?, "", args)
 }
 
-/// The command that runs the tests of one client, in its directory below `tests/etcd/clients`.
+/// The command that runs the tests of one client, in its directory below
+/// `tests/protocols/etcd/clients`.
 struct ClientTests {
     directory: String,
     command: Vec<String>,
@@ -174,11 +176,11 @@ struct ClientTests {
 impl ClientTests {
     fn new(directory: &str, words: &[&str], args: &[&str]) -> Self {
         let command = words.iter().chain(args).map(|&word| word.to_owned()).collect();
-        Self { directory: format!("tests/etcd/clients/{directory}"), command }
+        Self { directory: format!("tests/protocols/etcd/clients/{directory}"), command }
     }
 
     /// Runs the tests against three members with TLS and users. `flags` are for
-    /// `tests/etcd/clients/beside`.
+    /// `tests/protocols/etcd/clients/beside`.
     fn run(&self, t: &Runner, flags: &str) -> Result {
         let command: Vec<&str> = self.command.iter().map(String::as_str).collect();
         beside(t, &self.directory, &format!("{SECURE} -members 3 {flags}"), &command)
@@ -194,7 +196,7 @@ fn etcd3_py(t: &Runner, args: &[&str]) -> Result<ClientTests> {
 }
 
 fn node(t: &Runner, args: &[&str]) -> Result<ClientTests> {
-    tools::node_modules(t, "tests/etcd/clients/node")?;
+    tools::node_modules(t, "tests/protocols/etcd/clients/node")?;
     let to_stdout = "--test-reporter-destination=stdout";
     let words = [
         "node",
@@ -208,7 +210,7 @@ fn node(t: &Runner, args: &[&str]) -> Result<ClientTests> {
 }
 
 fn java(t: &Runner, args: &[&str]) -> Result<ClientTests> {
-    let jars = tools::jars(t, "jetcd", "tests/etcd/clients/java")? + "/*";
+    let jars = tools::jars(t, "jetcd", "tests/protocols/etcd/clients/java")? + "/*";
     Ok(ClientTests::new("java", &["java", "-cp", &jars, "Jetcd.java"], args))
 }
 
@@ -216,7 +218,7 @@ fn java(t: &Runner, args: &[&str]) -> Result<ClientTests> {
 fn rust(t: &Runner) -> Result<Runner> {
     tools::etcd(t)?;
     let t = t
-        .in_directory("tests/etcd/clients/rust")
+        .in_directory("tests/protocols/etcd/clients/rust")
         .with("CARGO_TARGET_DIR", &path("target/clients-rust"));
     let t = t
         .with("CARGO_PROFILE_DEV_DEBUG", "0")
@@ -232,7 +234,7 @@ fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
     let network = r#"export SUBJECT_CMD="$SUBJECT_CMD --auth-token-ttl 2s" && ip link set lo up && exec "$@""#;
     let tests = r#"$ETCDCTL user add root:rootpwd && $ETCDCTL user grant-role root root &&
         exec $CARGO test --test shipped --test shipped_namespace -- --include-ignored --skip test_cluster "$@""#;
-    let beside = build_go(t, "tests", "./etcd/clients/beside", "beside")?;
+    let beside = build_go(t, "tests", "./protocols/etcd/clients/beside", "beside")?;
     let words = [network, "sh", &beside, "-port", "2379", "sh", "-c", tests, "sh"];
     with_members(&rust(t)?)?.run("unshare", "--net sh -c", &[&words, args].concat())
 }
@@ -241,17 +243,17 @@ fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
 /// necessary.
 fn application(t: &Runner, name: &str, args: &[&str]) -> Result {
     with_members(t)?.run(
-        &build_go(t, "tests", &format!("./etcd/clients/{name}"), name)?,
+        &build_go(t, "tests", &format!("./protocols/etcd/clients/{name}"), name)?,
         SECURE,
         args,
     )
 }
 
-/// Runs a command against members that `tests/etcd/clients/beside` starts. The command finds them
-/// through etcdctl's environment variables.
+/// Runs a command against members that `tests/protocols/etcd/clients/beside` starts. The command
+/// finds them through etcdctl's environment variables.
 fn beside(t: &Runner, directory: &str, flags: &str, command: &[&str]) -> Result {
     with_members(t)?.in_directory(directory).run(
-        &build_go(t, "tests", "./etcd/clients/beside", "beside")?,
+        &build_go(t, "tests", "./protocols/etcd/clients/beside", "beside")?,
         flags,
         command,
     )

@@ -282,7 +282,7 @@ fn deny(t: &Runner, args: &[&str]) -> Result {
 
 fn with_s3(t: &Runner, server: &str, args: &[&str]) -> Result {
     t.run(
-        &path("tests/objects/with-s3"),
+        &path("tests/harness/objects/with-s3"),
         "",
         &[&[server, "cargo", "test", "--test", "it", "--", "--include-ignored"], args].concat(),
     )
@@ -291,7 +291,7 @@ fn with_s3(t: &Runner, server: &str, args: &[&str]) -> Result {
 fn s3_server(t: &Runner) -> Result<String> {
     crate::tools::build_go(
         t,
-        "tests/objects",
+        "tests/harness/objects",
         "github.com/versity/versitygw/cmd/versitygw",
         "versitygw",
     )

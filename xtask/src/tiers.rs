@@ -126,7 +126,7 @@ impl Tier {
 type Download = (&'static Need, &'static str, Install);
 
 const FIRST_DOWNLOADS: &[Download] = &[
-    (&GO, "etcd's client", |t| build_go(t, "tests", "./cluster", "cluster")),
+    (&GO, "etcd's client", |t| build_go(t, "tests", "./faults/cluster", "cluster")),
     (&GO, "a reverse proxy", tools::gate_proxy),
     (&GO, "staticcheck", tools::staticcheck),
     (&PYTHON, "OpenAPI tools", tools::openapi_validator),
@@ -148,10 +148,10 @@ const SECOND_DOWNLOADS: &[Download] = &[
     (&PYTHON, "etcd3", tools::etcd3),
     (&PYTHON, "etcd3-py", tools::etcd3_py),
     (&PYTHON, "other versions of web frameworks", tools::other_frameworks),
-    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/etcd/clients/java")),
-    (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
-    (&NODE, "etcd3", |t| node_modules(t, "tests/etcd/clients/node")),
-    (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
+    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/protocols/etcd/clients/java")),
+    (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/protocols/zookeeper/client")),
+    (&NODE, "etcd3", |t| node_modules(t, "tests/protocols/etcd/clients/node")),
+    (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/protocols/zookeeper/node")),
 ];
 
 pub(crate) const TOOLS: [Suite; 2] = [

@@ -99,7 +99,7 @@ pub(crate) fn json_schema_suite(t: &Runner) -> Result<String> {
 
 /// A reverse proxy in Go, which the tests run behind the `tenure gate` proxy.
 pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
-    build_go(t, "tests", "./gate/proxy", "gate-proxy")
+    build_go(t, "tests", "./clients/gate/proxy", "gate-proxy")
 }
 
 /// pytest for the web page tests, with a browser driver.
@@ -137,17 +137,10 @@ pub(crate) fn own_python(t: &Runner) -> Result<String> {
     )
 }
 
-/// A Python interpreter with DBOS and our own client.
-pub(crate) fn dbos(t: &Runner) -> Result<String> {
-    let packages =
-        "--editable clients/python[fast] dbos psutil --constraint=tests/dbos/constraints.txt";
-    Ok(python(t, "dbos", packages)? + "/bin/python")
-}
-
 /// A Python interpreter with Dramatiq, DBOS, Restate's SDK and our own client.
 pub(crate) fn job_peers(t: &Runner) -> Result<String> {
     let packages = "--editable clients/python[fast] dramatiq[redis] hiredis dbos \
-        restate-sdk granian uvloop --constraint=tests/jobs/constraints.txt";
+        restate-sdk granian uvloop --constraint=tests/benchmarks/constraints.txt";
     Ok(python(t, "jobs", packages)? + "/bin/python")
 }
 
@@ -174,7 +167,7 @@ pub(crate) fn patroni_consul(t: &Runner) -> Result<String> {
     Ok(python(t, "patroni-consul", packages)? + "/bin/patroni")
 }
 
-/// pytest for `tests/consul`, with the client python-consul.
+/// pytest for `tests/protocols/consul`, with the client python-consul.
 pub(crate) fn python_consul(t: &Runner) -> Result<String> {
     pytest(t, "consul", "python-consul==1.1.0 pytest-xdist==3.9.0 pytest-timeout==2.4.0")
 }

@@ -27,7 +27,7 @@ pub(crate) const KAZOO: Suite = suite(
     |t, args| pytest(&with_tenure(t)?, "--timeout 120 --rootdir=../.. --pyargs", args),
 );
 pub(crate) const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "", |t, args| {
-    tools::node_modules(t, "tests/zookeeper/node")?;
+    tools::node_modules(t, "tests/protocols/zookeeper/node")?;
     with_tenure(t)?.run("python3", "node/node.py 3", args)
 });
 
@@ -108,7 +108,7 @@ fn pytest(t: &Runner, words: &str, args: &[&str]) -> Result {
 }
 
 fn with_tenure(t: &Runner) -> Result<Runner> {
-    Ok(with_member(t, "tests/zookeeper")?.with("PYTHONPATH", "."))
+    Ok(with_member(t, "tests/protocols/zookeeper")?.with("PYTHONPATH", "."))
 }
 
 fn release(t: &Runner) -> Result<Runner> {
@@ -120,5 +120,9 @@ fn with_jars(t: &Runner, directory: &str) -> Result<Runner> {
 }
 
 fn jars(t: &Runner, directory: &str) -> Result<String> {
-    tools::jars(t, &format!("zookeeper-{directory}"), &format!("tests/zookeeper/{directory}"))
+    tools::jars(
+        t,
+        &format!("zookeeper-{directory}"),
+        &format!("tests/protocols/zookeeper/{directory}"),
+    )
 }

@@ -59,9 +59,9 @@ WIKI_PAGE = "docs/tour/wiki-page.md"
 
 # The tests of these pages take their examples in another way.
 TESTED_ELSEWHERE = [
-    DEPLOY,  # its worker is in tests/deploy
+    DEPLOY,  # its worker is in tests/operations/deploy
     "docs/guides/django.md",  # test_django.py
-    "docs/moving/zookeeper.md",  # tests/zookeeper
+    "docs/moving/zookeeper.md",  # tests/protocols/zookeeper
 ]
 NOT_FOR_USERS = ("docs/contributing/", "docs/design/")
 

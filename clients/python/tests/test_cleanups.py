@@ -1,4 +1,4 @@
-"""The slips that Python allows around cleanups. `tests/conformance` checks the shared rules."""
+"""The slips that Python allows around cleanups. The conformance suite checks the shared rules."""
 
 import contextlib
 from collections.abc import Callable

@@ -445,7 +445,7 @@ def test_the_separators_in_the_fields_of_a_key_are_escaped() -> None:
 
 
 def test_keys_scopes_and_fingerprints_are_those_of_all_clients() -> None:
-    text = (Path(__file__).parents[3] / "tests/conformance/idempotency.json").read_text()
+    text = (Path(__file__).parents[3] / "tests/clients/conformance/idempotency.json").read_text()
     shared = json.loads(text)
     for group in shared["fingerprints"]:
         for one in group["requests"]:

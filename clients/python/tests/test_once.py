@@ -89,7 +89,9 @@ def test_a_later_call_extends_the_retention(client: tenure.Client, name: str) ->
 
 
 def test_keys_follow_the_rules_of_all_clients() -> None:
-    shared = json.loads((HERE.parents[2] / "tests/conformance/idempotency.json").read_text())
+    shared = json.loads(
+        (HERE.parents[2] / "tests/clients/conformance/idempotency.json").read_text()
+    )
     for one in shared["once_keys"]:
         with contextlib.nullcontext() if one["valid"] else pytest.raises(tenure.InvalidError):
             assert key_text(one["key"]) == one["key"]

@@ -284,7 +284,7 @@ def test_a_worker_survives_the_start_of_access_control(
 
 
 def test_all_clients_agree_on_what_an_outage_is() -> None:
-    table = json.loads((ROOT / "tests/conformance/outages.json").read_text())
+    table = json.loads((ROOT / "tests/clients/conformance/outages.json").read_text())
     errors = {
         "unavailable": tenure.UnavailableError(),
         "unknown": tenure.UnknownError(),

@@ -553,7 +553,7 @@ def test_bytes_that_a_parser_would_replace_are_compared(client: tenure.Client, s
         assert [send("card", headers, body, kind).status for body in bodies] == [201, 201, 422]
 
 
-SHARED = json.loads((HERE.parents[2] / "tests/conformance/idempotency.json").read_text())
+SHARED = json.loads((HERE.parents[2] / "tests/clients/conformance/idempotency.json").read_text())
 
 
 def test_statuses_mean_the_same_as_in_all_clients(client: tenure.Client, name: str) -> None:

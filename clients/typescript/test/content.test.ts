@@ -19,7 +19,7 @@ import {
   scopeOf,
 } from "../src/web/rules.js";
 
-const text = readFileSync("../../tests/conformance/idempotency.json", "utf8");
+const text = readFileSync("../../tests/clients/conformance/idempotency.json", "utf8");
 const shared = JSON.parse(text);
 
 test("keys, scopes and fingerprints are the same as in all clients", () => {

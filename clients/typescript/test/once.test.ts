@@ -130,7 +130,10 @@ test("a later call extends the retention", async () => {
 });
 
 test("keys follow the rules of all clients", async () => {
-  const shared = readFileSync(join(import.meta.dirname, "../../../../tests/conformance/idempotency.json"), "utf8");
+  const shared = readFileSync(
+    join(import.meta.dirname, "../../../../tests/clients/conformance/idempotency.json"),
+    "utf8",
+  );
   for (const { key, valid } of JSON.parse(shared).once_keys) {
     const done = client.once(key, { scope: "" }, () => {});
     await (valid ? done : assert.rejects(done, InvalidError, key));

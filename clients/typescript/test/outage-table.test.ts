@@ -12,7 +12,9 @@ import { internal } from "./patience.js";
 import { nowhere } from "./server.js";
 
 const { isOutage, refused } = internal("transport/errors");
-const table = JSON.parse(readFileSync(new URL("../../../../tests/conformance/outages.json", import.meta.url), "utf8"));
+const table = JSON.parse(
+  readFileSync(new URL("../../../../tests/clients/conformance/outages.json", import.meta.url), "utf8"),
+);
 
 const errorAt = (endpoints: string, timeout: `${number}s`) =>
   new Client({ endpoints, timeout }).get("any").catch((error: unknown) => error);

@@ -38,7 +38,7 @@ const [cors, compression, multer] = ["cors", "compression", "multer"].map((name)
 const EXPRESS: Record<string, typeof express5> = { "express 4": require("express4"), "express 5": express5 };
 const FASTIFY: Record<string, typeof fastify5> = { "fastify 4": require("fastify4"), "fastify 5": fastify5 };
 
-const shared = JSON.parse(readFileSync("../../tests/conformance/idempotency.json", "utf8"));
+const shared = JSON.parse(readFileSync("../../tests/clients/conformance/idempotency.json", "utf8"));
 const { client, address } = await serve();
 const directory = mkdtempSync(join(tmpdir(), "tenure-web-"));
 const file = join(directory, "receipt.txt");

@@ -510,7 +510,7 @@ mod tests {
 
     #[test]
     fn every_code_has_its_grpc_code_and_retry_hint() {
-        let table = include_str!("../../../tests/errors.txt");
+        let table = include_str!("../../../tests/clients/errors.txt");
         let rows = table
             .lines()
             .filter(|line| !line.starts_with('#'))

@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn every_error_code_has_an_exit_code() {
-        let table = include_str!("../../../tests/errors.txt");
+        let table = include_str!("../../../tests/clients/errors.txt");
         for row in table.lines().filter(|line| !line.starts_with('#')) {
             let row: Vec<_> = row.split_whitespace().collect();
             let [code, .., exit, _] = row[..] else { panic!("a row of the table: {row:?}") };

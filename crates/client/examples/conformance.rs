@@ -1,6 +1,6 @@
 //! This client's driver for the conformance suite that all clients share. It reads one call per
 //! line of JSON, starts it immediately, and writes a line when the call has finished.
-//! `tests/conformance/README.md` lists the calls.
+//! `tests/clients/conformance/README.md` lists the calls.
 //!
 //! `TENURE_ENDPOINTS` contains the addresses of the members.
 

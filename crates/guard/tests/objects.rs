@@ -83,7 +83,7 @@ fn versitygw() -> PathBuf {
         .args(["build", "-o"])
         .arg(&program)
         .arg("github.com/versity/versitygw/cmd/versitygw")
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/objects"))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/harness/objects"))
         .status();
     assert!(built.expect("Go is needed to build versitygw").success());
     program

@@ -13,7 +13,7 @@
 //!
 //! # Limits
 //!
-//! There is one log and no network: `tests/store` has real members and a real database.
+//! There is one log and no network: `tests/faults/store` has real members and a real database.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -46,7 +46,7 @@ fn fits_a_terminal(text: &str) {
 }
 
 /// Checks that no arrow crosses a word, and that a refusal that prevents damage is labelled as a
-/// protection. `tests/page/test_tour.py` measures the pictures with a real font.
+/// protection. `tests/operations/page/test_tour.py` measures the pictures with a real font.
 fn has_clear_words(scene: &Scene) {
     let picture = svg::draw(scene, "");
     let numbers = |text: &str| -> Vec<f64> {

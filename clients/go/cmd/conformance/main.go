@@ -1,4 +1,4 @@
-// Command conformance lets tests/conformance control this client. It reads a call from each line,
+// Command conformance lets tests/clients/conformance control this client. It reads a call from each line,
 // runs the calls at the same time, and writes a line when one has ended.
 package main
 

@@ -4,7 +4,8 @@
 // first customer is served. That does not fail by itself, so such keys are refused before anything
 // is sent.
 //
-// All clients follow the same rules: see `once_keys` in `tests/conformance/idempotency.json`.
+// All clients follow the same rules: see `once_keys` in
+// `tests/clients/conformance/idempotency.json`.
 
 import { InvalidError } from "../transport/errors.js";
 import { isPlainObject } from "./results.js";

@@ -298,7 +298,7 @@ export function refused(problem: Problem): RefusedError {
 
 /**
  * @internal Whether the error of a call shows that the cluster does not serve at the moment. All
- * clients agree on that: see `tests/conformance/outages.json`.
+ * clients agree on that: see `tests/clients/conformance/outages.json`.
  */
 export function isOutage(error: unknown): boolean {
   if (error instanceof RefusedError) return OUTAGE_CODES.includes(error.code);

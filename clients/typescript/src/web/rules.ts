@@ -1,6 +1,7 @@
 // The rules by which requests are compared, keys belong to callers, and responses are stored. They
 // are the same in all clients: `docs/guides/middleware.md` explains them, and
-// `tests/conformance/idempotency.json` has the examples that test every client and the gate.
+// `tests/clients/conformance/idempotency.json` has the examples that test every client and the
+// gate.
 
 import { createHash } from "node:crypto";
 import type { IncomingHttpHeaders, OutgoingHttpHeaders } from "node:http";

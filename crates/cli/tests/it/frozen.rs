@@ -62,8 +62,9 @@ fn frozen_exit_codes_are_unchanged() {
         constants.filter_map(|(_, constant)| constant.strip_suffix(';')?.split_once(": u8 = "));
     let codes = codes.map(|(name, code)| format!("{code} {name}\n"));
     // A unit test of `error.rs` checks the command line against this table.
-    let errors =
-        include_str!("../../../../tests/errors.txt").lines().filter(|line| !line.starts_with('#'));
+    let errors = include_str!("../../../../tests/clients/errors.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
     let errors = errors.map(|row| Vec::from_iter(row.split_whitespace()).join(" ") + "\n");
     check_lines("exit-codes.txt", &String::from_iter(codes.chain(errors)));
 }

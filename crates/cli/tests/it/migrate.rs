@@ -1,5 +1,5 @@
 //! `tenure migrate` and snapshots in etcd's format, with a Tenure member in the role of the etcd.
-//! `tests/etcd/move` does the same with a real etcd.
+//! `tests/protocols/etcd/move` does the same with a real etcd.
 
 use std::fs;
 use std::io::Read as _;

@@ -1,5 +1,5 @@
-//! Real members with two releases, and old members that return after a restore. `tests/cluster`
-//! has the rolling upgrade under load.
+//! Real members with two releases, and old members that return after a restore.
+//! `tests/faults/cluster` has the rolling upgrade under load.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -4,7 +4,7 @@
 //! that contains a memory address or an unordered set differs in each process, so the work runs
 //! again. Neither mistake causes an error by itself, so such keys are refused before they are sent.
 //! All clients share this rule, and test it with `once_keys` in
-//! `tests/conformance/idempotency.json`.
+//! `tests/clients/conformance/idempotency.json`.
 
 use crate::transport::error::Error;
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn keys_follow_the_rule_of_all_languages() {
-        let shared = include_str!("../../../../tests/conformance/idempotency.json");
+        let shared = include_str!("../../../../tests/clients/conformance/idempotency.json");
         let shared: serde_json::Value = serde_json::from_str(shared).unwrap();
         for example in shared["once_keys"].as_array().unwrap() {
             assert_eq!(

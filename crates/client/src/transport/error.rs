@@ -451,7 +451,7 @@ mod tests {
             assert_eq!((code.name(), Code::from_name(name)), (name, code));
         }
         assert_eq!(Code::from_name("SOMETHING_NEW"), Code::Other);
-        let table = include_str!("../../../../tests/errors.txt");
+        let table = include_str!("../../../../tests/clients/errors.txt");
         for code in table
             .lines()
             .filter(|line| !line.starts_with('#'))

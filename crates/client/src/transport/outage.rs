@@ -13,7 +13,7 @@ use crate::transport::error::{Code, Error};
 const REPORTED_AFTER: Duration = Duration::from_secs(1);
 
 /// Whether the cluster does not serve at the moment, as opposed to refusing this client or this
-/// call. All clients agree on that: see `tests/conformance/outages.json`.
+/// call. All clients agree on that: see `tests/clients/conformance/outages.json`.
 pub(crate) fn is_outage(error: &Error, has_certificate_problem: bool) -> bool {
     match error {
         Error::Unavailable { .. } => !has_certificate_problem,
@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn outages_are_those_of_the_shared_table() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/conformance/outages.json");
+        let file =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/conformance/outages.json");
         let table: serde_json::Value =
             serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
 

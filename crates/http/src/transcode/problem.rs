@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn every_code_has_its_status_its_type_and_its_retry_after() {
-        let table = include_str!("../../../../tests/errors.txt");
+        let table = include_str!("../../../../tests/clients/errors.txt");
         for row in table.lines().filter(|line| !line.starts_with('#')) {
             let row: Vec<_> = row.split_whitespace().collect();
             let [code, _, http, later, kind, _, _] = row[..] else {

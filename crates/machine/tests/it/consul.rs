@@ -1,5 +1,5 @@
-//! Tests of the Consul API's rules that would take too long through a client. `tests/consul`
-//! compares the API with Consul itself.
+//! Tests of the Consul API's rules that would take too long through a client.
+//! `tests/protocols/consul` compares the API with Consul itself.
 
 use crate::script::{load, snapshot};
 use tenure_machine::consul::{self, *};

@@ -1,5 +1,5 @@
-//! Tests of the znode tree's guarantees that cannot be tested through a client. `tests/zookeeper`
-//! compares the tree with ZooKeeper itself.
+//! Tests of the znode tree's guarantees that cannot be tested through a client.
+//! `tests/protocols/zookeeper` compares the tree with ZooKeeper itself.
 
 use tenure_machine::*;
 

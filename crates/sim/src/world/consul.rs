@@ -6,7 +6,7 @@
 //!
 //! # Limits
 //!
-//! The server's Consul API is not run here: `tests/consul` tests it.
+//! The server's Consul API is not run here: `tests/protocols/consul` tests it.
 
 use super::World;
 use crate::oracle::consul::ConsulOracle;

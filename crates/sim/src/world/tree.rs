@@ -13,7 +13,7 @@
 //! # Limits
 //!
 //! The server's ZooKeeper API is not run here: its frames and watches are tested in
-//! `tests/zookeeper`.
+//! `tests/protocols/zookeeper`.
 
 use super::{Bug, World};
 use crate::oracle::tree::{self, TreeOracle};

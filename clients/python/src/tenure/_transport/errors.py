@@ -307,7 +307,7 @@ def refused(problem: Mapping[str, Any]) -> RefusedError:
 
 def is_outage(error: BaseException) -> bool:
     """Whether the error of a call shows that the cluster does not serve at the moment. All clients
-    agree on that: see tests/conformance/outages.json."""
+    agree on that: see tests/clients/conformance/outages.json."""
     if isinstance(error, RefusedError):
         return error.code in OUTAGE_CODES
     is_unanswered = isinstance(error, (UnavailableError, UnknownError))

@@ -1,7 +1,7 @@
 """The rules of idempotency keys: which requests are the same, and who owns a key.
 
 They are the same in all clients and in the gate. `docs/guides/middleware.md` explains
-them, and `tests/conformance/idempotency.json` has examples for the tests.
+them, and `tests/clients/conformance/idempotency.json` has examples for the tests.
 """
 
 from __future__ import annotations

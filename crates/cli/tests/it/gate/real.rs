@@ -1,5 +1,5 @@
 //! Real programs behind the gate: a Django shop under gunicorn, and a reverse proxy in Go
-//! (`tests/gate/`).
+//! (`tests/clients/gate/`).
 //!
 //! `cargo xtask rust` installs them, and sets `GUNICORN` and `GATE_PROXY` to their paths.
 
@@ -26,7 +26,7 @@ struct Program {
 impl Program {
     fn start(path: &Path, flags: impl FnOnce(&str) -> Vec<String>) -> Self {
         let address = free_address();
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/gate");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/gate");
         let mut command = Command::new(path);
         command.args(flags(&address)).current_dir(directory).env("PYTHONDONTWRITEBYTECODE", "1");
         let process =

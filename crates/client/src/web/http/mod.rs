@@ -27,7 +27,7 @@
 //!   name appears twice.
 //!
 //! All clients of this repository follow these rules, and are tested with the examples in
-//! `tests/conformance/idempotency.json`.
+//! `tests/clients/conformance/idempotency.json`.
 
 mod fingerprints;
 mod keys;
@@ -185,8 +185,10 @@ pub(super) mod tests {
 
     /// The examples with which the clients of all languages are tested.
     pub(in crate::web) fn shared() -> serde_json::Value {
-        serde_json::from_str(include_str!("../../../../../tests/conformance/idempotency.json"))
-            .unwrap()
+        serde_json::from_str(include_str!(
+            "../../../../../tests/clients/conformance/idempotency.json"
+        ))
+        .unwrap()
     }
 
     pub(in crate::web) fn list(value: &serde_json::Value) -> &[serde_json::Value] {

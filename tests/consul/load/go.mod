@@ -1,7 +1,0 @@
-module tenure.dev/tests/consul/load
-
-go 1.27
-
-require tenure.dev/tests v0.0.0
-
-replace tenure.dev/tests => ../..

@@ -1,5 +1,0 @@
-module tenure.dev/tests/zookeeper
-
-go 1.27
-
-require github.com/go-zookeeper/zk v1.0.4
