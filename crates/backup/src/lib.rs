@@ -11,7 +11,7 @@
 //! - [`replay`] restores and verifies.
 //! - [`revocations`] keeps the members' lists of revoked certificates.
 //!
-//! `docs/design/0011-continuous-backups.md` has the reasons.
+//! `docs/design/backups.md` has the reasons.
 
 pub mod chain;
 mod expiry;

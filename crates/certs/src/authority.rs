@@ -2,7 +2,7 @@
 //!
 //! Its key is derived from the cluster secret, so every member has it. Issuing a certificate needs
 //! the secret; join tokens contain only the public key. A member that was removed still knows the
-//! secret: see `docs/design/0004-member-tls.md`.
+//! secret: see `docs/design/security.md`.
 //!
 //! A certificate names its purpose in a URI: `tenure://CLUSTER/member/ID`. Certificates for clients
 //! and servers are signed with another key (`issue.rs`), and are not accepted here.

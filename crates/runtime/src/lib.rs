@@ -3,7 +3,7 @@
 //!
 //! This crate parses no client protocol. An API gets connections from `listener` or calls from a
 //! `call::Router`, and turns them into requests for the `driver`.
-//! `docs/contributing/adding-a-protocol.md` walks through an example.
+//! `docs/contributing/extending.md` walks through an example.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod advertise;

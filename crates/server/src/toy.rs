@@ -6,7 +6,7 @@
 //! watch KEY        watching, and then `changed KEY VALUE` for each change
 //! ```
 //!
-//! `docs/contributing/adding-a-protocol.md` walks through this file.
+//! `docs/contributing/extending.md` walks through this file.
 
 use std::sync::Arc;
 

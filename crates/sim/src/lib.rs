@@ -6,12 +6,21 @@
 //!   every kind of fault. `disk` is the data directory of each member. `oracle` has the checks.
 //! - `lists` applies random log entries to the state machine and to `model`, a naive second
 //!   implementation.
-//! - `store` hands records over to a record store that fails, and compares every reply.
+//! - `record_store` hands records over to a store that fails, and compares every reply.
 //! - `fuzz` mutates bytes for every decoder. `malicious_peer` sends members messages that no
 //!   correct member sends.
 //!
 //! A run is a function of its seed: a test runs some seeds twice and compares every byte.
 //! A failure is one line with the seed, the commit and the command that reproduces it.
+//!
+//! ```text
+//! cargo xtask sim member --seeds 10000        one member alone
+//! cargo xtask sim cluster --seed 42 --trace   one cluster, with a line for each event
+//! cargo xtask sim --help                      the other cases
+//! ```
+//!
+//! A world with one member has stricter checks, because its state is the only copy: after a
+//! restart, nothing acknowledged may be missing, and the state must be the same as before.
 //!
 //! # Limits
 //!

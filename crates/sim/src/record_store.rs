@@ -30,7 +30,7 @@ const MINUTE: u64 = 60_000;
 /// A retention that outlasts the run.
 const DAY: u64 = 86_400_000;
 
-/// A planted break of one rule of `docs/design/0012-record-store.md`.
+/// A planted break of one rule of `docs/design/records.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreBug {
     /// Rule 1: a batch is written whatever the marks are.

@@ -6,8 +6,7 @@
 //!   table, without a join, a union or a limit, so Citus sends one query to each shard.
 //! - A write changes a bucket's rows and its mark together, and only if the mark is as expected.
 //!
-//! `tests/faults/store` tests it with real servers. `docs/design/0012-record-store.md` has the
-//! reasons.
+//! `tests/faults/store` tests it with real servers. `docs/design/records.md` has the reasons.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod connection;

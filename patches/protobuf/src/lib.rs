@@ -3,7 +3,7 @@
 //! dependency tree.
 //!
 //! The bytes are not Protocol Buffers but the format of `raft-proto`.
-//! docs/design/0001-consensus-library.md gives the reasons.
+//! ARCHITECTURE.md gives the reasons.
 
 use std::fmt;
 

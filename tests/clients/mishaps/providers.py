@@ -1,4 +1,9 @@
-"""The outside world of a cell: a provider that counts effects, over plain HTTP, Stripe's API or SMTP."""
+"""The outside world of a cell: a provider that counts effects, over plain HTTP, Stripe's API or SMTP.
+
+The imitation of Stripe responds with a 409 while a request with the same key is running. Unlike
+Stripe, it does not repeat a 500 for that key. The mail server holds its reply at the end of the
+data. Its `refusal` is a 554, and for `error-after` it hangs up.
+"""
 
 import collections
 import concurrent.futures

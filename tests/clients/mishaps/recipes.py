@@ -1,4 +1,23 @@
-"""How to install and start each recipe, and why the others are left out."""
+"""How to install and start each recipe, and why the others are left out.
+
+To test a job of your own, write a worker whose steps call `shop.call(STEP, key)`. Describe each
+path through its handler in a file, and pass that file to `run.py --recipes`:
+
+    from recipes import KEYED, LOCAL, UNKEYED, Job
+
+    RECIPES = [
+        Job(
+            "python/signup",
+            file="signup.py",  # absolute, or relative to the repository
+            queue="signups",
+            setup=["tenure pool create licences 5"],
+            steps={"licence": LOCAL, "account": KEYED, "sms": UNKEYED},
+            calls=["reservations:reserve"],  # HTTP paths without /v1/
+            result="welcome",
+            available=4,
+        )
+    ]
+"""
 
 import dataclasses
 import json

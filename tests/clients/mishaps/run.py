@@ -1,4 +1,33 @@
-"""Runs every recipe under every mishap, and counts its effects. README.md has the rules."""
+"""Runs every recipe under every mishap, and counts its effects."""
+
+# Each cell runs one recipe unchanged, with the default leases and its own server. Only the outside
+# world is replaced: world/ calls a provider on loopback, which counts the effects. The provider
+# holds the recipe's first call, so every mishap strikes in the middle of the work:
+#
+#   repeat-at-once   a second request has ended or is waiting before the call returns
+#   repeat-later     the call succeeds
+#   slow             the effect comes after every lease has ended, with a repeat meanwhile
+#   hang             the same, but the effect comes at once, and the connection is closed at the end
+#   refusal          status 429, without an effect
+#   error-after      status 500, after the effect
+#   kill-before, kill-after   kill -9 before or after the effect
+#   sigterm          SIGTERM, then the call succeeds; the result must be stored before the exit
+#   restart          the server is down for a long wait, and `slow` follows
+#   restore          after the work, a backup from before it is restored
+#
+# When all leases have ended, the request is repeated. The allowed outcomes are:
+#
+# - one effect;
+# - no effect, and an error;
+# - an unknown outcome that is reported as such, with at most one effect;
+# - two effects, only after a restore and at a provider without keys.
+#
+# After a repeat, a slow provider or a restore, a request must also succeed.
+#
+# A job with steps meets the mishaps at each step that calls the provider. Its worker is also killed
+# before each call to Tenure, as in `STEP-kill-at-complete`. The job must always finish, with each
+# effect once. Only a step without keys may repeat after a restore, or wait for a decision. The
+# driver then checks the provider, and runs `tenure job reconcile`.
 
 import argparse
 import collections

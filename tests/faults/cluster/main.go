@@ -18,6 +18,14 @@
 // With TENURE_TIME_LIMITS=1, a majority must serve within ten seconds, refusals must come within
 // two, and an abandoned lease may end at most five seconds late.
 //
+// The program needs root, ip, mount and mkfs.ext4, except with -loopback. -seed repeats the faults
+// and their order, but not the load. After a failure, it names a directory with the output of the
+// members, the history, and a picture of every register that is not linearizable.
+//
+// The real etcd gets some exceptions. Its refusals may take 14 s, and are checked only if the other
+// members are dead. Leases that end early are not counted after its leader was stopped with
+// SIGSTOP: when that leader resumes, etcd 3.7 revokes leases that its successor has renewed.
+//
 // With -upgrade, no faults are injected. The members are upgraded, go back, and are upgraded again,
 // under load from all four protocols: see upgrade.go. With -backup, the program measures a
 // continuous backup instead: see backup.go. With -payments, it counts charges at a payment provider

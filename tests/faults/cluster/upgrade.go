@@ -7,6 +7,10 @@ package main
 // Without -old, the new release is a debug build with TENURE_NEXT_RELEASE. It changes a rule
 // (idempotency records last 60 days instead of 30) and the snapshot format, both only at the next
 // cluster version.
+//
+// No acknowledged write may be lost, no token may repeat or go back, completed records must replay,
+// and no member may exit by itself or set files aside. Without -old, finishing must also be refused
+// while releases are mixed or a member is down, and afterwards the old release must not start.
 
 import (
 	"cmp"

@@ -13,7 +13,7 @@
 //   - K6: a lease and its keys survive the kill.
 //
 // Lost writes of the disk are tested in the simulator, because the kernel still has the page cache
-// of a killed process.
+// of a killed process. -seed repeats the times of the kills, but not the load.
 package main
 
 import (

@@ -3,7 +3,8 @@
     python3 go_client.py [--all] [--only REGEX]
 
 Each test starts `consul agent -config-file FILE` from the PATH. Here that name is a link to TENURE,
-the path of the tenure binary. Set TENURE to the real Consul to check the list.
+the path of the tenure binary. Set TENURE to the real Consul to check the list. Some tests of
+`Lock` then fail now and then, because they create a session before Consul has registered its node.
 """
 
 import argparse

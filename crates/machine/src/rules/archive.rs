@@ -19,7 +19,7 @@
 //! A slot is ignored from the end of its retention on. It is removed a little later, together with
 //! its neighbours, because each change copies the slots of the whole file.
 //!
-//! `docs/design/0008-record-files.md` has the reasons.
+//! `docs/design/records.md` has the reasons.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,14 +1,30 @@
 //! The budget of a transaction. All members apply it at the same time and again at each restart,
-//! so an expensive one would stop them all. `docs/design/0007-work-budget.md` has the reasons.
+//! so an expensive one would stop them all.
 //!
 //! # Work
 //!
 //! Each transaction is metered while it runs (see `meter.rs`). Above `Limit::TxnWork` it is rolled
-//! back and refused. Work that only ends something is never refused: see [`BudgetClass`].
+//! back and refused. Work is counted and not estimated, because the size of a request says little
+//! about its cost, and an estimate would have to repeat the logic of every rule.
 //!
 //! Work far beyond the size of its request also becomes a debt of the user, which shrinks with log
 //! time. While the debt is a whole budget or more, that user's expensive transactions are refused
 //! with a retryable error. Cheap ones continue, because without logins all callers are one user.
+//!
+//! # What is never refused
+//!
+//! Expiry, releases, the end of a session and a single delete must succeed, or state could never be
+//! removed: see [`BudgetClass`]. So their work must be linear in what they remove, or be split:
+//!
+//! - Derived objects, such as the index of a service, are written once for each commit, not once
+//!   for each cause. Waiters that get the same result share it.
+//! - One entry handles expired objects, and one commit delivers jobs, only up to
+//!   [`Machine::work_portion`]. A Consul node is limited to that size too, because an expiring
+//!   check rewrites it.
+//! - The end of a session is always one commit, because clients rely on that.
+//!
+//! `tests/it/commands.rs` fails for a command that is charged less than it writes, and
+//! `tests/it/visits.rs` for a command that scans a table without paying.
 //!
 //! # Reads
 //!

@@ -1,8 +1,19 @@
 //! The object table, which stores the state of all primitives except sessions and locks, by kind,
 //! namespace and name. The kinds are declared in `schema/`.
 //!
-//! All indexes are derived from the table. `set` returns the old object, so that a refused
+//! The table does what every primitive needs, so that a primitive has only its own rules. It undoes
+//! a refused transaction, is written to snapshots in slices, keeps a checksum, counts memory, and
+//! finds the objects whose deadline has passed or whose session has ended. Each kind declares what
+//! it uses in `Tracked`. A table for each primitive would repeat all of this, and a table of
+//! untyped bytes would cost the rules their types. Sessions and locks have their own tables,
+//! because everything depends on them and they change most often.
+//!
+//! All indexes are derived from the table. A kind has an index of its own only where the order of
+//! names is not enough, such as for ready jobs. `set` returns the old object, so that a refused
 //! transaction can put it back.
+//!
+//! Each passed deadline is handled in a commit of its own, so it gets its own token and can be
+//! undone separately. One log entry handles a limited number, so they never block the cluster.
 
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::{Coded, decode_all, encoded};

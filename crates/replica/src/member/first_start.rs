@@ -6,7 +6,7 @@
 //! *all* initial members have accepted it.
 //!
 //! To follow the leader of an existing cluster, it needs fewer: enough members with data that one
-//! of them would know of an earlier directory. `docs/design/0010-rejoining.md` has the argument.
+//! of them would know of an earlier directory. `docs/design/rejoining.md` has the argument.
 //!
 //! A single member that was given a secret may be a wiped founder too. So it listens for a moment
 //! before it founds a cluster, and rejoins if the members of an existing one dial it.

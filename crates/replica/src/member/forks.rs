@@ -9,7 +9,7 @@
 //! - The other side stays up without a leader, so that its state can be saved. It rejoins when an
 //!   operator has accepted the loss in its directory, or had accepted it for a torn log before.
 //!
-//! `history.rs` detects a fork, and `docs/design/0010-rejoining.md` has the reasons.
+//! `history.rs` detects a fork, and `docs/design/rejoining.md` has the reasons.
 
 use super::cluster_view::ClusterView;
 use crate::config::has_bug;

@@ -11,15 +11,28 @@
 //! - A new voter may take the place of an absent one: see `newcomers.rs`.
 //! - A leader that is to be removed first transfers leadership.
 //!
+//! Because the table comes first, forwarding, request ids and unknown outcomes work as for any
+//! transaction, and a new leader continues a change by comparing again. The cost is that a call
+//! returns when the table has changed, so the command line and the APIs wait for the rest.
+//!
+//! A learner becomes a voter only while it responds to the leader. A voter that can send but cannot
+//! be reached would cost the cluster its majority.
+//!
+//! A new member always begins with a snapshot, because the first configuration is not in the log.
+//! If it replayed the log from the start, it would apply changes to a configuration that it does
+//! not have, and could briefly believe that it decides alone.
+//!
+//! # Addresses
+//!
 //! Each member keeps its own row of the table correct: its directory, its release, and its address.
 //! It prefers an address at which peers have actually reached it, so a mistyped or changed address
-//! does not cut it off.
+//! does not cut it off. Only the `Hello` identifies a member, never its address: see `links.rs`.
 //!
 //! # Which acknowledgements count
 //!
 //! An acknowledgement counts only if it comes from the registered directory. While too few
 //! directories are registered, others count too, because the entry that registers them needs a
-//! majority.
+//! majority. `registration.rs` and `handshake.rs` detect an older copy of the right directory.
 
 use super::leading::LeaderState;
 use super::links::Link;

@@ -4,7 +4,7 @@
 //! it. The leader adds the id to the membership table, under the old name, as the replacement of
 //! the old id. From there, `membership.rs` treats it like any replacement: it is a learner until it
 //! has caught up, and then takes the old vote in one change. So no promise of the old id binds it,
-//! and the number of voters stays the same. See `docs/design/0010-rejoining.md`.
+//! and the number of voters stays the same. See `docs/design/rejoining.md`.
 //!
 //! The caller must have checked that the process knows the cluster secret.
 

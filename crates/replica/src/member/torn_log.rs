@@ -10,7 +10,7 @@
 //! - the best end among all voters, once each has reported.
 //!
 //! The recovery ends when its own log reaches a safe end. Until then, a file in the data directory
-//! carries it over restarts. `docs/design/0009-damaged-disks.md` explains why this is safe.
+//! carries it over restarts. `docs/design/damaged-disks.md` explains why this is safe.
 
 use super::cluster_view::ClusterView;
 use super::outbox::Outbox;

@@ -8,6 +8,13 @@
 // Steps run one after another. Two correct servers may resolve a race differently, so other tests
 // check races. The code explains which values are hidden before the comparison, and why (render.go,
 // watch.go, generate.go, cases.go).
+//
+// Every case first deletes all data, so never pass a server with data that you need to -ref or
+// -subject.
+//
+// The programs avoid quirks of etcd that a server need not copy, such as its gateway's /v3/watch,
+// which hangs on an undecodable body. One quirk is compared: a transaction may delete everything
+// and put a key, although that is a duplicate key.
 package main
 
 import (

@@ -2,7 +2,10 @@
 //
 // These tests start, stop and kill real members, and call them with the real etcdctl. They use
 // fixed ports, so each runs in its own network namespace, which requires root. Several run in
-// parallel. Run this command in its directory; see tests/protocols/etcd/README.md.
+// parallel. exceptions.go lists the tests that may fail.
+//
+// `cargo xtask e2e` builds and runs it. To check a test on the real etcd, run this command in its
+// directory, with -etcd and -only.
 package main
 
 import (

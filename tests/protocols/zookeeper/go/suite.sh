@@ -4,7 +4,8 @@
 #     suite.sh [FLAGS OF go test]
 #
 # They start each server with `zkServer.sh start-foreground zoo.cfg`. Here that name is a link to
-# TENURE, the absolute path of the tenure binary.
+# TENURE, the absolute path of the tenure binary. They cannot start the real ZooKeeper 3.9.4,
+# because go-zookeeper cannot read the date in its response to `srvr`.
 set -eu
 cd "$(dirname "$0")"
 scratch=$(mktemp -d)

@@ -9,7 +9,7 @@
 //! overrides the row until the change has been copied and dropped too.
 //!
 //! Nothing here contacts the store: `reads.rs` and `copy.rs` only say what to read and to write.
-//! `docs/design/0012-record-store.md` has the six rules and their proof.
+//! `docs/design/records.md` has the six rules and their proof.
 
 pub(crate) mod copy;
 pub(crate) mod reads;

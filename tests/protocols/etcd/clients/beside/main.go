@@ -6,6 +6,9 @@
 // SUBJECT_CMD starts a member (see package launch). The suite gets the variables of etcdctl:
 // ETCDCTL_ENDPOINTS, with -tls also ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, and with -users
 // also ETCDCTL_USER and ETCDCTL_PASSWORD, for root.
+//
+// -lag delays the messages between members. Use it after changing a suite: a test that expects
+// every member to have the last write then fails often, and not once in a hundred runs.
 package main
 
 import (
