@@ -34,7 +34,7 @@ LANGUAGES = ("Python", "TypeScript", "Go", "Rust")
 REQUIRED_LANGUAGES = LANGUAGES[:3]
 GENERATED = ("api", "commands", "metrics", "settings")
 # These pages mention nearly every term, so the search would rank them above the guides.
-DEMOTED = ("docs/internals/record.md", "CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
+DEMOTED = ("CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
 # Most searches come from users, so pages for contributors rank lower too.
 INTERNAL = (
     "ARCHITECTURE.md",
