@@ -4,6 +4,7 @@ use tenure_machine::*;
 
 use crate::cluster::{add, register};
 use crate::job_steps::{DAY_MS, call, receive};
+use crate::unfinished::enqueue_again;
 use crate::work::{Log, m, put, session};
 
 const RESTART: u64 = 7;
@@ -369,6 +370,28 @@ fn a_restored_cluster_takes_units_and_changes_counters_only_for_a_repair() {
         log.run(change);
     }
     assert!(call(&mut log, m!(ReserveRequest, pool: "p", quantity: 1u64)).is_err());
+}
+
+#[test]
+fn a_job_that_is_removed_before_a_restore_is_resumed_keeps_its_key() {
+    let mut backup = with_backups(&[]);
+    enqueue_again(&mut backup);
+    let removals: [Op; 2] = [
+        m!(JobCancelRequest, queue: "q", key: "k").into(),
+        m!(PurgeRequest, queue: "q", confirm: "q").into(),
+    ];
+
+    for removal in removals {
+        let mut early = restored(&mut backup, true);
+        let mut late = early.fork();
+        early.run(removal.clone());
+        resume(&mut early);
+        resume(&mut late);
+        late.run(removal);
+
+        assert!(enqueue_again(&mut early).duplicate && receive(&mut early, "q").is_empty());
+        assert!(!enqueue_again(&mut late).duplicate);
+    }
 }
 
 #[test]

@@ -14,29 +14,29 @@ use crate::work::{Log, m};
 
 const MINUTE_MS: u64 = 60_000;
 
-fn pass(log: &mut Log, ms: u64) {
+pub(crate) fn pass(log: &mut Log, ms: u64) {
     log.apply(ms, Vec::new());
 }
 
-fn next(log: &mut Log) -> v1::DeliveredJob {
+pub(crate) fn next(log: &mut Log) -> v1::DeliveredJob {
     receive(log, "q").remove(0)
 }
 
-fn ack(log: &mut Log, job: &v1::DeliveredJob) {
+pub(crate) fn ack(log: &mut Log, job: &v1::DeliveredJob) {
     log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]));
 }
 
-fn reject(log: &mut Log, job: &v1::DeliveredJob) {
+pub(crate) fn reject(log: &mut Log, job: &v1::DeliveredJob) {
     log.run(m!(NackRequest, id: &job.id, token: job.token, dead: true));
 }
 
 /// Fails the attempt, and delivers the job again.
-fn restart(log: &mut Log, job: &v1::DeliveredJob) -> v1::DeliveredJob {
+pub(crate) fn restart(log: &mut Log, job: &v1::DeliveredJob) -> v1::DeliveredJob {
     log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 0u64));
     next(log)
 }
 
-fn do_step(log: &mut Log, job: &v1::DeliveredJob, name: &str) {
+pub(crate) fn do_step(log: &mut Log, job: &v1::DeliveredJob, name: &str) {
     let attempt = granted(log, job, name);
     log.run(of_step!(IdempotencyCompleteRequest, job, name, attempt: attempt));
 }
@@ -48,7 +48,7 @@ fn enqueue(log: &mut Log, request: v1::EnqueueRequest) -> Result<v1::EnqueuedJob
     }
 }
 
-fn enqueue_again(log: &mut Log) -> v1::EnqueuedJob {
+pub(crate) fn enqueue_again(log: &mut Log) -> v1::EnqueuedJob {
     enqueue(log, m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k")])).unwrap()
 }
 
@@ -61,7 +61,7 @@ fn redrive(log: &mut Log, request: v1::RedriveRequest) -> (u64, u64) {
 
 // ---- Retries that never come ----
 
-fn order() -> v1::IdempotencyBeginRequest {
+pub(crate) fn order() -> v1::IdempotencyBeginRequest {
     m!(IdempotencyBeginRequest, key: "order", on_unknown: OnUnknown::Retry, retention_ms: MINUTE_MS)
 }
 
@@ -72,7 +72,7 @@ fn begin(log: &mut Log, request: v1::IdempotencyBeginRequest) -> Result<Begun, S
     }
 }
 
-fn crash_in(log: &mut Log, request: v1::IdempotencyBeginRequest) {
+pub(crate) fn crash_in(log: &mut Log, request: v1::IdempotencyBeginRequest) {
     assert!(matches!(begin(log, request), Ok(Begun::Granted(_))));
     pass(log, MINUTE_MS);
 }
@@ -373,7 +373,7 @@ fn a_wait_that_may_only_resume_does_not_begin() {
     );
 }
 
-fn try_step(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> Result<Begun, String> {
+pub(crate) fn try_step(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> Result<Begun, String> {
     begin_with(log, job, name, OnUnknown::Ask)
 }
 
@@ -497,7 +497,7 @@ fn a_cleanup_cannot_rule_out_the_work_of_a_failed_job_without_steps() {
 }
 
 /// Starts work under keys that derive from the job's effect key, and outlast the job's own.
-fn start_children(log: &mut Log, parent: &v1::DeliveredJob) -> [Result<(), String>; 3] {
+pub(crate) fn start_children(log: &mut Log, parent: &v1::DeliveredJob) -> [Result<(), String>; 3] {
     let key = format!("{}-seller-7", parent.effect_key);
     let month = 30 * DAY_MS;
     let payout = m!(NewJob, key: &key, key_retention_ms: month);

@@ -284,7 +284,8 @@ impl Commit<'_> {
         self.end_parent(job_key, job, state, dead_ms);
 
         // A job that was cancelled before its first delivery has done nothing, so its key is free.
-        if state == CANCELLED && job.can_free_key() {
+        // But until a restore is resumed, an operator cancels the jobs that ran in the lost period.
+        if state == CANCELLED && job.can_free_key() && !self.m.awaits_resume() {
             self.set_record(&key.record_key(namespace), None);
         } else {
             let JobId { revision, index } = JobId::of_key(job_key);
