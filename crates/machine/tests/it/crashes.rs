@@ -7,7 +7,7 @@ use crate::work::{Log, m, session};
 const MINUTE: u64 = 60_000;
 const DAY: u64 = 1_440 * MINUTE;
 
-fn crashes(log: &Log) -> Vec<String> {
+pub(crate) fn crashes(log: &Log) -> Vec<String> {
     let view = QueryContext::new(&log.machine, NamespaceId::DEFAULT);
     let Ok(QueryReply::CrashList(page)) = Query::CrashList(m!(CrashListRequest)).run(&view) else {
         panic!("the list fails")
@@ -18,7 +18,7 @@ fn crashes(log: &Log) -> Vec<String> {
     page.crashes.iter().map(|it| format!("{} {}: {}", it.kind, it.name, it.reason)).collect()
 }
 
-fn register(log: &mut Log, instance: &str, ttl_ms: u64) {
+pub(crate) fn register(log: &mut Log, instance: &str, ttl_ms: u64) {
     let kind = Some(v1::service_check::Kind::TtlMs(ttl_ms));
     let check = Some(v1::ServiceCheck { kind, ..Default::default() });
     log.run(
@@ -26,7 +26,7 @@ fn register(log: &mut Log, instance: &str, ttl_ms: u64) {
     );
 }
 
-fn campaign(log: &mut Log, id: u64, lock_delay_ms: u64) {
+pub(crate) fn campaign(log: &mut Log, id: u64, lock_delay_ms: u64) {
     log.run(session(SessionId(id)));
     let request = v1::LockAcquireRequest {
         wait: Some(v1::lock_acquire_request::Wait::Forever(true)),
@@ -35,7 +35,7 @@ fn campaign(log: &mut Log, id: u64, lock_delay_ms: u64) {
     log.run(request);
 }
 
-fn expire(log: &mut Log, id: u64) {
+pub(crate) fn expire(log: &mut Log, id: u64) {
     let token = log.machine.session(SessionId(id)).unwrap().token;
     log.run(Op::SessionExpire { session: SessionId(id), token, term: Term(1) });
 }

@@ -1,17 +1,26 @@
-//! Two more logs for `frozen.rs`, for what outlives a release outside of the cluster: the effect
-//! keys that providers remember, and the rows of a record store.
+//! More logs for `frozen.rs`. Two are about what outlives a release outside of the cluster: the
+//! effect keys that providers remember, and the rows of a record store. The others reach rules that
+//! no script does.
 
 use std::collections::BTreeSet;
 
 use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
+use tenure_machine::v1::idempotency_fail_request::How;
 use tenure_machine::*;
 
 use crate::frozen::Step;
+use crate::job_steps::{DAY_MS, fail_charge};
 use crate::work::{Log, m};
+use crate::{crashes, unfinished};
 
-pub(crate) fn logs() -> [(String, Vec<Step>); 2] {
-    [("effect_keys", effect_keys()), ("record_store", record_store())]
-        .map(|it| (it.0.into(), it.1.steps.unwrap()))
+pub(crate) fn logs() -> [(String, Vec<Step>); 4] {
+    [
+        ("effect_keys", effect_keys()),
+        ("record_store", record_store()),
+        ("unfinished_work", unfinished_work()),
+        ("crashes", crashes_and_outages()),
+    ]
+    .map(|it| (it.0.into(), it.1.steps.unwrap()))
 }
 
 #[test]
@@ -148,5 +157,52 @@ fn record_store() -> Log {
     }
     log.run(Op::Store(log.machine.plan_claim(&store.marks, 301, false).unwrap().1));
     log.run(Op::Store(StoreOp::Detach { accept_loss: true }));
+    log
+}
+
+/// Ends with an overdue attempt, a dead job that has charged, and a job whose steps have changed.
+fn unfinished_work() -> Log {
+    use unfinished::{ack, do_step, enqueue_again, next, pass, start_children};
+
+    let mut log = new_cluster();
+    log.run(m!(PoolCreateRequest, name: "seats", capacity: 9u64));
+    unfinished::crash_in(&mut log, unfinished::order());
+
+    enqueue_again(&mut log);
+    let first = next(&mut log);
+    assert!(start_children(&mut log, &first).iter().all(Result::is_ok));
+    ack(&mut log, &first);
+    pass(&mut log, 8 * DAY_MS);
+
+    enqueue_again(&mut log);
+    let second = next(&mut log);
+    assert!(start_children(&mut log, &second).iter().all(Result::is_err));
+    fail_charge(&mut log, &second, How::Unknown(true));
+    unfinished::reject(&mut log, &second);
+    pass(&mut log, 400 * DAY_MS);
+    assert!(enqueue_again(&mut log).duplicate);
+
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "renamed")]));
+    let job = next(&mut log);
+    do_step(&mut log, &job, "charge");
+    let job = unfinished::restart(&mut log, &job);
+    assert!(unfinished::try_step(&mut log, &job, "pay").is_err());
+
+    assert_eq!(log.machine.unknown_outcomes(), 2);
+    log
+}
+
+/// Ends with a crashed service and a crashed election, from before and after an outage.
+fn crashes_and_outages() -> Log {
+    let mut log = new_cluster();
+    crashes::register(&mut log, "one", 1_000);
+    crashes::campaign(&mut log, 1, 0);
+    log.apply(1_000, Vec::new());
+
+    log.leaderless_ms += DAY_MS;
+    log.apply(1_000, Vec::new());
+    crashes::expire(&mut log, 1);
+
+    assert_eq!(crashes::crashes(&log).len(), 2);
     log
 }
