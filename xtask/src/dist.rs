@@ -6,8 +6,8 @@
 
 use crate::clients::with_member;
 use crate::needs::{
-    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON, QEMU,
-    ROOT, SHELLCHECK, SYSTEMD, XZ,
+    ARM64_COMPILER, CURL, GIT, GO, HAPROXY, IP, NGINX, NODE, OPENSSL, PGBOUNCER, POSTGRESQL,
+    PROMTOOL, PYTHON, QEMU, ROOT, SHELLCHECK, SYSTEMD, XZ,
 };
 use crate::pgo;
 use crate::run::{Result, Runner, path, search_path};
@@ -102,6 +102,17 @@ pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], ""
         args,
     )
 });
+
+/// Runs the commands of the operators' guides, in namespaces in which their addresses are free.
+pub(crate) const MANUAL: Suite =
+    suite("manual", &[PYTHON, GO, CURL, HAPROXY, IP, NGINX, OPENSSL, ROOT], "", |t, args| {
+        let pytest = tools::kazoo(t)?;
+        with_member(t, "tests/operations/manual")?.with("S3_SERVER", &tools::s3_server(t)?).run(
+            "unshare",
+            "--net --mount",
+            &[&[pytest.as_str(), "-q"], args].concat(),
+        )
+    });
 
 /// The record store with real databases.
 pub(crate) const STORE: Suite =

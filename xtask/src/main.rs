@@ -56,6 +56,7 @@ Suites:
   consul            the tests of Consul's client for Go, and what Consul clients can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
   packages          installs each package into an empty system or project; with paths of binaries, runs all checks on them
+  manual            the commands of the guides to backups, proxies and moving, as they are printed
   monitoring        the alert rules and the Grafana dashboard, with the metrics of real members
   store             the record store, on its own PostgreSQL or on the database in TENURE_TEST_STORE_URL
   restore           destroys and restores a cluster for each way to start one
@@ -137,6 +138,7 @@ fn tests() -> Vec<Suite> {
         &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
         &[
             etcd::DIFF,
+            dist::MANUAL,
             dist::MONITORING,
             dist::RESTORE,
             dist::STORE,

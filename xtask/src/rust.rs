@@ -101,10 +101,11 @@ pub(crate) const LONG: &[Suite] = &[
 
 pub(crate) const PROOFS: &[Suite] = &[
     suite("objects/guards", &[GO], "", |t, args| {
-        t.with("VERSITYGW", &s3_server(t)?).cargo("test --test objects -- --include-ignored", args)
+        t.with("VERSITYGW", &crate::tools::s3_server(t)?)
+            .cargo("test --test objects -- --include-ignored", args)
     }),
     suite("objects/backups", &[GO, CURL], "continuous::", |t, args| {
-        with_s3(t, &s3_server(t)?, args)
+        with_s3(t, &crate::tools::s3_server(t)?, args)
     }),
     suite("objects/seaweedfs", &[SEAWEEDFS, CURL], "continuous::", |t, args| {
         with_s3(t, "weed", args)
@@ -285,14 +286,5 @@ fn with_s3(t: &Runner, server: &str, args: &[&str]) -> Result {
         &path("tests/harness/objects/with-s3"),
         "",
         &[&[server, "cargo", "test", "--test", "it", "--", "--include-ignored"], args].concat(),
-    )
-}
-
-fn s3_server(t: &Runner) -> Result<String> {
-    crate::tools::build_go(
-        t,
-        "tests/harness/objects",
-        "github.com/versity/versitygw/cmd/versitygw",
-        "versitygw",
     )
 }

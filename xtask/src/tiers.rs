@@ -102,7 +102,7 @@ impl Tier {
             )],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[dist::STORE.with_args("-n 3 --ignore=test_sample.py")],
-            &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
+            &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK, dist::MANUAL],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];
 

@@ -102,6 +102,11 @@ pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
     build_go(t, "tests", "./clients/gate/proxy", "gate-proxy")
 }
 
+/// An S3 server that keeps its objects in a directory.
+pub(crate) fn s3_server(t: &Runner) -> Result<String> {
+    build_go(t, "tests/harness/objects", "github.com/versity/versitygw/cmd/versitygw", "versitygw")
+}
+
 /// pytest for the web page tests, with a browser driver.
 pub(crate) fn page_tests(t: &Runner) -> Result<String> {
     pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.10")

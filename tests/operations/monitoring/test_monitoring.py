@@ -249,3 +249,21 @@ def test_each_panel_shows_something(healthy, tmp_path):
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     queries = [it.replace("$job", "tenure").replace("$__rate_interval", "5m") for it in queries]
     check(tmp_path, changed(healthy, problem("DOWN")), queries, rules=())
+
+
+def guide_block(language):
+    guide = (ROOT / "docs/operating/monitor.md").read_text()
+    return re.search(rf"```{language}\n(.*?)\n```", guide, re.DOTALL)[1]
+
+
+def test_the_guide_s_queue_depth_counts_each_job_once(healthy, tmp_path):
+    check(tmp_path, healthy, [f"{guide_block('promql')} == 2"], rules=())
+
+
+def test_prometheus_accepts_the_guide_s_settings(tmp_path):
+    for name in "ca.crt", "prometheus.crt", "prometheus.key":
+        (tmp_path / name).touch()
+    (tmp_path / "alerts.yaml").symlink_to(RULES)
+    (tmp_path / "prometheus.yml").write_text(guide_block("yaml"))
+
+    subprocess.run(["promtool", "check", "config", tmp_path / "prometheus.yml"], check=True)
