@@ -20,7 +20,7 @@ jobs:
     environment: ${{ matrix.registry == 'pypi-server' && 'publish-server' || 'publish' }}
     permissions:
       contents: write # Creates the tags of the Go modules.
-      id-token: write # Logs in to PyPI.
+      id-token: write # Logs in to PyPI and npm.
       packages: write
     env:
       TAG: ${{ github.event.release.tag_name }}
@@ -44,12 +44,20 @@ jobs:
           packages-dir: target/packages/${{ matrix.registry }}
           skip-existing: true
 
+      # The runner's own npm is too old for trusted publishing.
+      - if: matrix.registry == 'npm'
+        uses: actions/setup-node@8fccf151e3ba8038c300f83b40c8fd1e94f9c5ce # v7.2.0
+        with:
+          node-version: "26"
+      # Only an existing package can have a trusted publisher, so the first release needs a token.
       - if: matrix.registry == 'npm'
         env:
           TOKEN: ${{ secrets.NPM_TOKEN }}
         run: |
-          registry=$(npm config get registry)
-          npm config set "${registry#https:}:_authToken" "$TOKEN"
+          if [ -n "$TOKEN" ]; then
+            registry=$(npm config get registry)
+            npm config set "${registry#https:}:_authToken" "$TOKEN"
+          fi
           for name in tenure-client tenure-server; do
             npm view "$name@${TAG#v}" version 2> /dev/null | grep . ||
               npm publish "./target/packages/$name-${TAG#v}.tgz"
