@@ -604,7 +604,7 @@ class WorkerBase(HasCore):
             log.error("%s of `%s` is paused: %s", job._label, job.queue, error)
             return
         if reports.release(error, job):
-            message = "%s of `%s` will run again without using an attempt: %s"
+            message = "%s returns to `%s` without using an attempt: %s"
             log.warning(message, job._label, job.queue, describe(error))
             return
 
