@@ -14,7 +14,13 @@ const MACHINE: &str = "--package tenure-machine --test it frozen::";
 /// What is changed, in which file and how, and the arguments of `cargo test` that must then fail.
 type Plant = (&'static str, &'static str, &'static [(&'static str, &'static str)], &'static str);
 
-const PLANTS: [Plant; 9] = [
+const PLANTS: [Plant; 10] = [
+    (
+        "hold",
+        "crates/machine/src/rules/recovery.rs",
+        &[("RESTORED_LOCK_WAIT_MS: u64 = 15", "RESTORED_LOCK_WAIT_MS: u64 = 16")],
+        MACHINE,
+    ),
     (
         "effect-key",
         "crates/machine/src/rules/work_keys.rs",

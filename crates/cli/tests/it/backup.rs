@@ -668,6 +668,20 @@ fn a_copy_that_lacks_members_writes_only_when_told_to_run_alone() {
 }
 
 #[test]
+fn a_second_restore_before_the_resume_reports_both_losses_and_keeps_the_hold() {
+    let (_old, file, _) = saved();
+    let held = restored(&file, &["--replace"]);
+    let (second_file, data) = (file.with_extension("second"), file.with_extension("data"));
+    ok(&held.address, &["backup", "save", second_file.to_str().unwrap()]);
+
+    let refused = restore(&second_file, &data, &["--replace", "--no-hold"]);
+    let accepted = restore(&second_file, &data, &["--replace"]);
+
+    assert!(refused.code == 64 && refused.err.contains("without --no-hold"), "{}", refused.err);
+    assert!(accepted.out.contains("also lost: the changes after 20"), "{}", accepted.err);
+}
+
+#[test]
 fn a_backup_with_a_damaged_header_is_not_replaced() {
     let (server, file, _) = saved();
     let mut damaged = fs::read(&file).unwrap();

@@ -20,6 +20,8 @@ pub(crate) enum Step {
     Entry(Position, Vec<u8>),
     /// A restore to this revision, and the cluster id if it is a clone.
     Restore(Revision, Option<u64>),
+    /// A restore to this revision, after which new work waits.
+    HeldRestore(Revision),
 }
 
 /// The contents of the file with this name, for each release.
@@ -127,6 +129,7 @@ fn record_logs() -> String {
                 Step::Restore(revision, clone) => {
                     format!("restore {} {:016x}", revision.0, clone.unwrap_or(0))
                 }
+                Step::HeldRestore(revision) => format!("held-restore {}", revision.0),
             };
             lines.push(format!(
                 "{input} => {}",
@@ -147,6 +150,8 @@ fn replay(machine: &mut Machine, words: &[&str]) -> String {
     if words[0] == "entry" {
         let at = Position { index: Index(number(1)), term: Term(number(2)) };
         machine.apply_encoded(at, &unhex(words[3]), &mut out).unwrap();
+    } else if words[0] == "held-restore" {
+        restore_with_hold(machine, Revision(number(1)));
     } else {
         let clone =
             Some(u64::from_str_radix(words[2], 16).unwrap()).filter(|cluster| *cluster != 0);
@@ -169,6 +174,14 @@ fn replay(machine: &mut Machine, words: &[&str]) -> String {
         summary(machine),
         out.work
     )
+}
+
+/// Does what `tenure restore --replace` does to a state.
+pub(crate) fn restore_with_hold(machine: &mut Machine, revision: Revision) {
+    machine.keep_held_locks_back();
+    machine.restore(revision, None).unwrap();
+    machine.await_resume();
+    *machine = load(&blocks_of(machine));
 }
 
 /// What members must agree on, because it decides which later writes fit.

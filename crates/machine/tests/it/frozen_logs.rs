@@ -8,17 +8,20 @@ use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
 use tenure_machine::v1::idempotency_fail_request::How;
 use tenure_machine::*;
 
-use crate::frozen::Step;
+use crate::frozen::{Step, restore_with_hold};
 use crate::job_steps::{DAY_MS, fail_charge};
-use crate::work::{Log, m};
-use crate::{crashes, unfinished};
+use crate::work::{Log, m, session};
+use crate::{crashes, holds, unfinished};
 
-pub(crate) fn logs() -> [(String, Vec<Step>); 4] {
+pub(crate) fn logs() -> [(String, Vec<Step>); 7] {
     [
         ("effect_keys", effect_keys()),
         ("record_store", record_store()),
         ("unfinished_work", unfinished_work()),
         ("crashes", crashes_and_outages()),
+        ("held", held_after_restore()),
+        ("resumed", resumed_after_restore()),
+        ("rolled_back", rolled_back()),
     ]
     .map(|it| (it.0.into(), it.1.steps.unwrap()))
 }
@@ -204,5 +207,48 @@ fn crashes_and_outages() -> Log {
     crashes::expire(&mut log, 1);
 
     assert_eq!(crashes::crashes(&log).len(), 2);
+    log
+}
+
+/// Ends while new work waits, and so do a lock that was held and one that was free.
+fn held_after_restore() -> Log {
+    let mut log = holds::add_backups(new_cluster(), &[]);
+    log.run(holds::acquire("held", 1));
+    unfinished::enqueue_again(&mut log);
+
+    let revision = Revision(1 << 30);
+    restore_with_hold(&mut log.machine, revision);
+    log.steps.as_mut().unwrap().push(Step::HeldRestore(revision));
+
+    log.run(session(SessionId(1)));
+    holds::assert_refuses_new_work(&mut log, "AwaitingResume");
+    log.run(m!(CounterSetRequest, name: "c", value: 7, repair: true));
+    log.run(m!(JobCancelRequest, queue: "q", key: "k"));
+    log
+}
+
+fn resumed_after_restore() -> Log {
+    let mut log = held_after_restore();
+    holds::resume(&mut log);
+    assert!(unfinished::enqueue_again(&mut log).duplicate);
+
+    log.run(m!(IdempotencyBeginRequest, key: "lost"));
+    log.run(holds::acquire("held", 1));
+    log.run(holds::acquire("free", 1));
+    for _ in 0..3 {
+        log.apply(RESTORED_LOCK_WAIT_MS / 3, Vec::new());
+    }
+    log
+}
+
+fn rolled_back() -> Log {
+    let mut log = holds::add_backups(new_cluster(), &["b"]);
+    unfinished::enqueue_again(&mut log);
+    holds::roll_back(&mut log);
+
+    log.run(m!(JobCancelRequest, queue: "q", key: "k"));
+    log.run(m!(BackupAcceptLossRequest));
+
+    assert!(unfinished::enqueue_again(&mut log).duplicate);
     log
 }

@@ -11,7 +11,10 @@ const RESTART: u64 = 7;
 
 /// A cluster with these backups, the sessions 1 and 2, and the pool `p` with one unit.
 fn with_backups(names: &[&str]) -> Log {
-    let mut log = Log::default();
+    add_backups(Log::default(), names)
+}
+
+pub(crate) fn add_backups(mut log: Log, names: &[&str]) -> Log {
     for name in names {
         log.run(m!(BackupReportRequest, name: *name));
     }
@@ -29,13 +32,14 @@ fn compare(log: &mut Log, name: &str, restart_id: u64) {
     log.run(m!(BackupReportRequest, name: name, compared_restart: restart_id));
 }
 
-fn roll_back(log: &mut Log) {
+pub(crate) fn roll_back(log: &mut Log) {
     restart(log, RESTART);
-    log.run(m!(BackupReportForkRequest, id: RESTART, cause: v1::BackupForkCause::Rollback));
+    let (cluster, cause) = (log.machine.cluster(), v1::BackupForkCause::Rollback);
+    log.run(m!(BackupReportForkRequest, id: RESTART, cluster_id: cluster, cause: cause));
     compare(log, "b", RESTART);
 }
 
-fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
+pub(crate) fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
     let wait = v1::lock_acquire_request::Wait::WaitMs(DAY_MS);
     m!(LockAcquireRequest, name: name, session: session, wait: wait)
 }
@@ -66,7 +70,7 @@ fn new_work() -> Vec<Op> {
 }
 
 #[track_caller]
-fn assert_refuses_new_work(log: &mut Log, code: &str) {
+pub(crate) fn assert_refuses_new_work(log: &mut Log, code: &str) {
     for op in new_work() {
         let error = call(log, op).unwrap_err();
         assert!(error.contains(code), "{error}");
@@ -345,7 +349,7 @@ fn restored(log: &mut Log, awaits_resume: bool) -> Log {
     restored
 }
 
-fn resume(log: &mut Log) {
+pub(crate) fn resume(log: &mut Log) {
     log.run(m!(RestoreConfigureRequest, resume: true));
 }
 
@@ -391,6 +395,20 @@ fn a_job_that_is_removed_before_a_restore_is_resumed_keeps_its_key() {
 
         assert!(enqueue_again(&mut early).duplicate && receive(&mut early, "q").is_empty());
         assert!(!enqueue_again(&mut late).duplicate);
+    }
+}
+
+#[test]
+fn a_job_that_is_cancelled_after_a_rollback_keeps_its_key_from_version_2_on() {
+    for (version, keeps_key) in [(1, false), (2, true)] {
+        let mut log = add_backups(Log::of_version(version), &["b"]);
+        enqueue_again(&mut log);
+        roll_back(&mut log);
+
+        log.run(m!(JobCancelRequest, queue: "q", key: "k"));
+        log.run(m!(BackupAcceptLossRequest));
+
+        assert_eq!(enqueue_again(&mut log).duplicate, keeps_key);
     }
 }
 

@@ -1693,7 +1693,7 @@ pub struct NewJob {
     /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets the
     /// first job, even after that is done or dead. Another payload is a MISMATCH. Cancelling or
     /// purging the job frees the key only if the job was never delivered and gets no cleanup, and
-    /// never while a restored cluster waits to be resumed.
+    /// never while new work waits for an operator after a restore or a rollback.
     #[prost(string, tag = "19")]
     pub key: ::prost::alloc::string::String,
     /// How long the job has already waited elsewhere, such as in an outbox, in milliseconds. This

@@ -236,6 +236,11 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         revocation_list: Vec::new(),
     };
     let (machine, records) = read_source(&args, &mut config).await?;
+    let earlier_loss = machine.awaits_resume().then(|| format_timestamp(machine.backup_wall().0));
+    if earlier_loss.is_some() && args.no_hold {
+        let reason = "this backup is of a restored cluster that has not been resumed yet";
+        return Err(Failure::usage(reason).hint("restore it without --no-hold, and then compare"));
+    }
     config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
     warn_of_orphaned_services(&machine, name);
 
@@ -290,6 +295,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         }
 
         print_losses(&args, &restored);
+        if let Some(time) = &earlier_loss {
+            out!("also lost: the changes after {time}, by an earlier restore that was not resumed");
+        }
         if args.replace {
             print_checklist(&checklist, config.awaits_resume);
         }
@@ -318,6 +326,9 @@ fn print_checklist(checklist: &RestoreChecklist, awaits_resume: bool) {
     let RestoreChecklist { pools, counters, held_locks } = checklist;
     out!("compare these with your own records of that period:");
     out!("  jobs: finished ones are delivered again, and new ones are gone");
+    if awaits_resume {
+        out!("    before you resume, remove each finished one with `tenure job delete ID --force`");
+    }
     out!("  keys: requests with an idempotency key run again, and keys have their old values");
     if !pools.is_empty() {
         out!("  pools: {}", names(pools));

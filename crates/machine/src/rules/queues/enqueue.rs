@@ -63,7 +63,7 @@ impl Rule for v1::EnqueueRequest {
 }
 
 impl Machine {
-    /// Whether this job was cancelled before its first delivery, and so no longer has its key.
+    /// Whether this job was cancelled before its first delivery, and so may have freed its key.
     pub fn has_freed_key(&self, namespace: NamespaceId, id: JobId) -> bool {
         let job = self.objects.get::<Job>(&id.key(namespace));
         job.is_some_and(|job| job.state.index() == CANCELLED && job.can_free_key())
@@ -284,8 +284,11 @@ impl Commit<'_> {
         self.end_parent(job_key, job, state, dead_ms);
 
         // A job that was cancelled before its first delivery has done nothing, so its key is free.
-        // But until a restore is resumed, an operator cancels the jobs that ran in the lost period.
-        if state == CANCELLED && job.can_free_key() && !self.m.awaits_resume() {
+        // But while writes are known to be lost, an operator cancels the jobs that have run in
+        // them.
+        let is_rolled_back = self.m.cluster_version() >= 2 && self.m.is_rolled_back();
+        let may_have_run = self.m.awaits_resume() || is_rolled_back;
+        if state == CANCELLED && job.can_free_key() && !may_have_run {
             self.set_record(&key.record_key(namespace), None);
         } else {
             let JobId { revision, index } = JobId::of_key(job_key);
