@@ -59,9 +59,8 @@ def test_a_member_that_knows_its_backup_creates_no_empty_cluster(operator):
 
 def test_an_encrypted_backup_in_s3_restores(operator):
     operator.run("mkdir -p s3/shop")
-    operator.start(
-        f"{os.environ['S3_SERVER']} --access=ID --secret=SECRET --region=eu-central-1 --quiet --port=127.0.0.1:9000 posix s3"
-    )
+    flags = "--access=ID --secret=SECRET --region=eu-central-1 --quiet --port=127.0.0.1:9000"
+    operator.start(f"{os.environ['S3_SERVER']} {flags} posix s3")
     operator.variables |= {"AWS_ENDPOINT_URL": "http://127.0.0.1:9000", "AWS_ALLOW_HTTP": "true"}
     member = operator.start(SERVE)
     operator.wait_for(PAY)

@@ -4,8 +4,8 @@ A key that was built from a missing value is the same for everyone, so only the 
 served. A key that contains an object's address or a set differs in each process, so the work runs
 again. Neither fails by itself, so such keys are refused before anything is sent.
 
-All clients follow the same rules: see `once_keys` in `tests/clients/conformance/idempotency.json`. This
-client also refuses `order-{id}`, which is an f-string without its `f`.
+All clients follow the same rules: see `once_keys` in `tests/clients/conformance/idempotency.json`.
+This client also refuses `order-{id}`, which is an f-string without its `f`.
 """
 
 from __future__ import annotations
