@@ -20,6 +20,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -379,8 +380,11 @@ func (u *upgrade) snapshot(members ...*member) {
 	for _, m := range members {
 		u.do(func() error {
 			before := m.files("snapshot-*")
+			// A save refuses to replace the backup of an earlier scenario's cluster.
+			file := filepath.Join(u.cluster.directory, "backup")
+			defer os.Remove(file)
 			err := run("", "env", append(strings.Fields(u.releases[m.index].program), "snapshot", "save",
-				filepath.Join(u.cluster.directory, "backup"), "--endpoints", m.Addr(), "--command-timeout", "60s")...)
+				file, "--endpoints", m.Addr(), "--command-timeout", "60s")...)
 			if err == nil && slices.Equal(before, m.files("snapshot-*")) {
 				err = fmt.Errorf("%s has written no snapshot", m.Name)
 			}

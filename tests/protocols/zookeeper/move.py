@@ -457,7 +457,7 @@ def a_restored_snapshot_skips_names_and_has_no_sessions(_):
         holder = Client(old.address, timeout_ms=6_000)
         lock = holder.create("/locks/lock-", flags=EPHEMERAL | SEQUENTIAL)
         file = f"{old.directory}/backup"
-        save = [TENURE, "--endpoints", old.endpoint, "snapshot", "save", file]
+        save = [TENURE, "--endpoints", old.endpoint, "snapshot", "save", file, "--data-dir", old.data]
         saving = subprocess.Popen(save, stdout=subprocess.DEVNULL, env=environment())
         until(lambda: holder.children("/locks") and saving.poll() is not None, "the snapshot")
         assert saving.returncode == 0 and lock.encode() in open(file, "rb").read()
