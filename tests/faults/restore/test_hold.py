@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from clusters import Cluster, Listed, hinted, refusal, run, tenure
+from images import lose_a_payment, receive
 from launch import until
 
 
@@ -39,6 +40,49 @@ def test_the_printed_commands_sell_no_seat_twice(cluster):
     assert [bool(sell(first, order)) for order in (2, 3, 4)] == [True, True, False]
     assert first.tenure("counter", "add", "invoices") == "3\n"
     assert "nothing to resume" in first.tenure("backup", "resume")
+
+
+def test_a_job_that_ran_at_the_end_of_the_backup_is_deleted_without_its_cleanup(lone):
+    lone.tenure("queue", "configure", "mails", "--cleanup", "refunds")
+    job = lone.tenure("queue", "put", "mails", "to=ada", "--key", "ada").strip()
+    assert receive(lone)
+    delete = "--endpoints", lone.endpoint, "job", "delete", job
+    assert "job cancel" in refusal(*delete, "--force")
+
+    lone.restore("--accept-loss", source=lone.save(), holds=True)
+    lone.start().await_alarm("RESTORED")
+    tenure(*hinted(refusal(*delete), "job delete"))
+    lone.resume()
+
+    lone.tenure("queue", "put", "mails", "to=ada", "--key", "ada")
+    assert not receive(lone)
+    assert not lone.call("queues:receive", queues=["refunds"], wait_ms=0).get("jobs")
+
+
+def test_a_job_that_ran_when_the_disks_were_copied_is_deleted(lone, backup):
+    job = lone.tenure("queue", "put", "mails", "to=ada", "--key", "ada").strip()
+    assert receive(lone)
+    lose_a_payment(lone.cluster)
+    backup.follow(lone)
+    lone.await_alarm("ROLLED_BACK")
+
+    lone.tenure("job", "delete", job, "--force")
+    lone.tenure("backup", "accept-loss")
+
+    lone.tenure("queue", "put", "mails", "to=ada", "--key", "ada")
+    assert not receive(lone)
+
+
+def test_a_file_that_is_saved_after_a_rollback_keeps_the_hold(lone, backup):
+    lose_a_payment(lone.cluster)
+    backup.follow(lone)
+    lone.await_alarm("ROLLED_BACK")
+    file = lone.save()
+    backup.kill()
+    lone.destroy()
+
+    assert "without --no-hold" in refusal(*lone.restore_command(source=file))
+    assert "ROLLED_BACK" in lone.restore(source=file, holds=True)
 
 
 def test_a_resume_accepts_no_fork(lone, backup):

@@ -342,8 +342,9 @@ def test_a_longer_history_without_its_log_is_noticed_and_either_can_be_restored(
 
     error = refusal(*lone.restore_command())
     choice = find(f"--chain {chains[kept]}", error).split()
-    lone.restore(*choice, find("--accept-loss", refusal(*lone.restore_command(*choice))))
-    assert [key for key in chains if lone.start().has_paid(key)] == [kept]
+    lone.restore(*choice, find("--accept-loss", refusal(*lone.restore_command(*choice))), holds=True)
+    lone.start().resume()
+    assert [key for key in chains if lone.has_paid(key)] == [kept]
 
     backup.follow(lone)
     backup.await_stored(lone)

@@ -7,6 +7,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum as _};
 use serde_json::Value;
 use tenure_client::{Client, Code, JobHandle, JobResultError, SendOutcome};
+use tenure_replica::ProblemKind;
 use tenure_wire::tenure::v1;
 
 use crate::commands::find::RecordPages;
@@ -105,7 +106,8 @@ pub(crate) enum JobCommand {
     Delete {
         #[command(flatten)]
         job: JobArg,
-        /// Delete it even if it would miss its cleanup
+        /// Delete it even if it would miss its cleanup. While new work waits after a restore or a
+        /// rollback, also if it is shown as running
         #[arg(long)]
         force: bool,
     },
@@ -498,7 +500,15 @@ async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
     let id = job.id.clone();
     let request = v1::PurgeRequest { ids: vec![id.clone()], force, ..purge_request(&job.queue) };
     let reply = client.change(request.clone()).await;
-    let reply = reply.map_err(|error| with_cancel_hint(error, &request))?;
+    let mut reply = reply.map_err(|error| with_cancel_hint(error, &request))?;
+
+    // The jobs that ran when the lost period began are the likeliest to have finished in it.
+    let is_running = reply.count == 0 && reply.with_cleanup.is_none();
+    let may_have_finished = is_running && has_lost_writes(client).await?;
+    if may_have_finished && force {
+        let states = vec!["leased".to_owned()];
+        reply = client.change(v1::PurgeRequest { states, ..request }).await?;
+    }
 
     if reply.count > 0 {
         return show::<v1::SweepReply>(&id, || print_deleted(true));
@@ -510,8 +520,21 @@ async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
     if reply.with_cleanup.is_some() {
         return Err(refused("its cleanup still needs it").hint_if(next_action(&job)));
     }
-    let hint = format!("`{} job cancel {}` stops it", command_prefix(), quoted(&id));
+
+    let (tenure, id) = (command_prefix(), quoted(&id));
+    let hint = if may_have_finished {
+        format!("if it has finished in the lost period, run `{tenure} job delete {id} --force`")
+    } else {
+        format!("`{tenure} job cancel {id}` stops it")
+    };
     Err(refused("it is running").hint(hint))
+}
+
+/// Whether new work waits for an operator, after a restore or a rollback.
+async fn has_lost_writes(client: &Client) -> Result<bool, Failure> {
+    let status = client.read(v1::StatusGetRequest { linearizable: true }).await?;
+    let kinds = [ProblemKind::Restored, ProblemKind::RolledBack].map(ProblemKind::name);
+    Ok(status.alarms.iter().any(|alarm| kinds.contains(&alarm.as_str())))
 }
 
 /// Lists the jobs of one queue, or of all queues with a column for the queue.

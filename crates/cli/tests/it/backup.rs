@@ -682,6 +682,26 @@ fn a_second_restore_before_the_resume_reports_both_losses_and_keeps_the_hold() {
 }
 
 #[test]
+fn the_lost_period_of_a_second_restore_begins_with_that_of_the_first() {
+    let (_old, file, _) = saved();
+    let lost_from = |file: &Path, directory| {
+        let output = restore(file, &file.with_extension(directory), &["--replace", "-o", "json"]);
+        serde_json::from_str::<Value>(&output.out).unwrap()["lost_from"].clone()
+    };
+    let first = lost_from(&file, "first");
+
+    // The times are printed in whole seconds.
+    std::thread::sleep(Duration::from_secs(1));
+    let held = restored(&file, &["--replace"]);
+    ok(&held.address, &["put", "a", "2"]);
+    let second_file = file.with_extension("second");
+    save(&held, &second_file);
+
+    assert!(first.is_string());
+    assert_eq!(lost_from(&second_file, "data"), first);
+}
+
+#[test]
 fn a_backup_with_a_damaged_header_is_not_replaced() {
     let (server, file, _) = saved();
     let mut damaged = fs::read(&file).unwrap();

@@ -237,8 +237,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     };
     let (machine, records) = read_source(&args, &mut config).await?;
     let earlier_loss = machine.awaits_resume().then(|| format_timestamp(machine.backup_wall().0));
-    if earlier_loss.is_some() && args.no_hold {
-        let reason = "this backup is of a restored cluster that has not been resumed yet";
+    let is_rolled_back = machine.is_rolled_back();
+    if args.no_hold && (earlier_loss.is_some() || is_rolled_back) {
+        let reason = "this backup is of a cluster that had lost writes, and held new work back";
         return Err(Failure::usage(reason).hint("restore it without --no-hold, and then compare"));
     }
     config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
@@ -275,7 +276,8 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         "cluster_id": cluster.to_string(),
         "issuer_id": issuer,
         "records": record_count.to_string(),
-        "lost_from": restored.lost_from_ms.map(format_timestamp),
+        "lost_from": earlier_loss.clone().or(restored.lost_from_ms.map(format_timestamp)),
+        "was_rolled_back": is_rolled_back,
         "lost_until": format_timestamp(restored.lost_until_ms),
         "sessions_ended": restored.sessions_ended.to_string(),
         "awaits_resume": config.awaits_resume,
@@ -297,6 +299,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         print_losses(&args, &restored);
         if let Some(time) = &earlier_loss {
             out!("also lost: the changes after {time}, by an earlier restore that was not resumed");
+        }
+        if is_rolled_back {
+            out!(
+                "also lost: the earlier writes for which this backup's cluster had raised \
+                 ROLLED_BACK. Only its continuous backup has them"
+            );
         }
         if args.replace {
             print_checklist(&checklist, config.awaits_resume);
