@@ -38,9 +38,8 @@ JOB_WORKS = [
     THREE_MEMBERS,
     "time to start",
 ]
-# The headings of the two tables of jobs.
 STEP_WORKS = ["three steps, 50 slots", "three steps, 1 slot"]
-# The columns of a round in jobs.txt, after its labels.
+# The columns of a round in jobs.txt and steps.txt, after its labels.
 JOBS_PER_SECOND, JOBS_PER_CPU_SECOND, DELAY_MS, SECONDS = 0, 3, 4, 5
 JOB_ROUNDS, CHARTED_SECONDS = 3, 10
 
@@ -128,7 +127,8 @@ def gate(work, column):
 
 
 def job_rounds(work, language, system, column):
-    return [values(column, "jobs", f"round {it}", work, language, system)[0] for it in range(1, JOB_ROUNDS + 1)]
+    file = "steps" if work in STEP_WORKS else "jobs"
+    return [values(column, file, f"round {it}", work, language, system)[0] for it in range(1, JOB_ROUNDS + 1)]
 
 
 def job_bar(name, work, language, system, column):
