@@ -59,6 +59,22 @@ def test_a_job_that_ran_at_the_end_of_the_backup_is_deleted_without_its_cleanup(
     assert not lone.call("queues:receive", queues=["refunds"], wait_ms=0).get("jobs")
 
 
+def test_a_deletion_that_finds_no_job_fails_until_the_resume(lone):
+    lone.tenure("queue", "configure", "mails", "--cleanup", "refunds")
+    lone.tenure("queue", "put", "mails", "to=ada", "--key", "ada", "--ttl", "1ms")
+    until(lambda: "ada" in lone.tenure("queue", "jobs", "refunds"), "the cleanup")
+    lone.restore("--accept-loss", source=lone.save(), holds=True)
+    lone.start().await_alarm("RESTORED")
+
+    by_key = "job", "delete", "--queue", "refunds", "--key", "ada", "--force"
+    assert "by its id" in refusal("--endpoints", lone.endpoint, *by_key)
+    lone.tenure("job", "delete", lone.tenure("queue", "jobs", "refunds", "-o", "name").strip(), "--force")
+    lone.resume()
+
+    assert not lone.call("queues:receive", queues=["refunds"], wait_ms=0).get("jobs")
+    assert "there was none" in lone.tenure(*by_key)
+
+
 def test_a_job_that_ran_when_the_disks_were_copied_is_deleted(lone, backup):
     job = lone.tenure("queue", "put", "mails", "to=ada", "--key", "ada").strip()
     assert receive(lone)

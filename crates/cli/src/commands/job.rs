@@ -495,6 +495,12 @@ fn show_cancellation(id: &str, state: &str) -> CommandResult {
 /// Deletes a job by purging it from its queue, or explains why the server kept it.
 async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
     let Some(job) = optional(job.read(client).await)? else {
+        // An operator who takes this for a deletion would resume, and the job would run again.
+        if has_lost_writes(client).await? {
+            let reason = format!("job {} was not found, so nothing is deleted", quoted(job.name()));
+            let hint = "name a cleanup by its id, and check that you may read the job's queue";
+            return Err(Failure::new(exit::NOT_FOUND, reason).hint(hint));
+        }
         return show::<v1::SweepReply>(job.name(), || print_deleted(false));
     };
     let id = job.id.clone();
