@@ -173,3 +173,18 @@ fn a_supervisor_reports_no_crash_of_a_drained_instance() {
 
     assert!(crashes(&log).is_empty());
 }
+
+#[test]
+fn a_full_state_accepts_a_report_and_remembers_no_crash() {
+    let mut log = Log::current();
+    let report = m!(CrashReportRequest, kind: "service", name: "web", process: "one");
+    let limit = |value| Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value });
+
+    log.submit(limit(1)).unwrap();
+    log.run(report.clone());
+    assert!(crashes(&log).is_empty());
+
+    log.submit(limit(1 << 20)).unwrap();
+    log.run(report);
+    assert_eq!(crashes(&log).len(), 1);
+}

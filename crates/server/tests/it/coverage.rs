@@ -13,15 +13,15 @@ mod client;
 mod script;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tenure_api_zookeeper::WORDS;
 use tenure_api_zookeeper::requests::OPCODES;
 
-use self::client::{Member, Outcome, Transport, User};
+use self::client::{Member, Outcome, Response, Transport, User};
 use self::script::{Effect, Script, Step, Target};
-use crate::until;
+use crate::{TIMEOUT, until};
 
 /// The scripts, each with a way to send its requests.
 const WALKS: [(Script, Transport); 3] = [
@@ -247,6 +247,21 @@ async fn a_required_audit_log_stops_every_change() {
     faults.assert_none();
 }
 
+/// A full member refuses most changes until it has compacted its history, which it does at its own
+/// pace. Only the response after that comes from the request's own rule.
+async fn send_after_compaction(member: &mut Member, step: &Step) -> Response {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let (response, _) = member.send(step, User::Root).await;
+        if !response.contains(b"not compacted yet") {
+            return response;
+        }
+
+        assert!(Instant::now() < deadline, "{step}: {response}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 /// Tries each change with a limit that the state already exceeds. If the change is refused, it is
 /// repeated without that limit, because later steps need it.
 #[tokio::test(flavor = "multi_thread")]
@@ -264,7 +279,7 @@ async fn no_request_grows_a_full_state() {
             if may_write && !step.has("fails") && !step.has("not when full") {
                 member.set_full(true).await;
                 let before = member.lasting_bytes().await;
-                let (response, _) = member.send(&step, User::Root).await;
+                let response = send_after_compaction(&mut member, &step).await;
                 let is_done = response.outcome == Outcome::Done;
 
                 if !step.has("reserved") {
