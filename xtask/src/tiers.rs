@@ -43,8 +43,9 @@ const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_lists.py"];
 struct Tier {
     /// Long groups come first, so that all end at about the same time.
     suites: Vec<Suite>,
-    /// Runs alone, because a browser that lacks CPU time misses its own deadlines.
-    page: Suite,
+    /// Each runs alone, because it misses its own deadlines if it lacks CPU time: a browser, or
+    /// several clusters of up to six servers.
+    alone: Vec<Suite>,
 }
 
 impl Tier {
@@ -69,7 +70,7 @@ impl Tier {
             dist::SITE,
         ];
         let suites = [&suites[..], &lint::NEW_FILES].concat();
-        Self { suites, page: clients::PAGE.with_more_args("", PAGE_SAMPLE) }
+        Self { suites, alone: vec![clients::PAGE.with_more_args("", PAGE_SAMPLE)] }
     }
 
     fn second() -> Self {
@@ -97,28 +98,29 @@ impl Tier {
                 consul::GO_CLIENT,
                 consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py"),
             ],
-            &[consul::PROMISES.with_args(
-                "-n 4 test_replacing.py test_belonging.py test_leaving.py test_retiring.py",
-            )],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[dist::STORE.with_args("-n 3 --ignore=test_sample.py")],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK, dist::MANUAL],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];
 
-        Self {
-            suites: groups.concat(),
-            page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE),
-        }
+        let alone = vec![
+            consul::PROMISES.with_args(
+                "-n 4 test_replacing.py test_belonging.py test_leaving.py test_retiring.py",
+            ),
+            clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE),
+        ];
+
+        Self { suites: groups.concat(), alone }
     }
 
     fn all(&self) -> Vec<Suite> {
-        [&self.suites[..], &[self.page]].concat()
+        [&self.suites[..], &self.alone].concat()
     }
 
     fn run(&self, session: &Session) {
         session.run_all(&self.suites, GROUPS_AT_ONCE);
-        session.run(&self.page, &[]);
+        session.run_all(&self.alone, 1);
     }
 }
 
