@@ -1,5 +1,6 @@
 """Fixtures. Each test process has its own member. `TENURE` names the binary."""
 
+import gc
 import itertools
 import os
 import re
@@ -195,6 +196,13 @@ def guard_sql(database: str) -> str:
 
 def publish(client: tenure.Client, key: str, content: str, **fields: object) -> None:
     client.change("configs:publish", {"key": key, "content": content, **fields})
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+    """Holds and locks log when they are collected, so those of earlier tests must go first."""
+    gc.collect()
+    return caplog
 
 
 def logged(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
+from conftest import logged
 from pages import README, RESERVATIONS, ROOT, SCHEDULES, example, run_example
 
 pytestmark = pytest.mark.usefixtures("tenure_server")
@@ -164,13 +165,13 @@ def test_a_block_that_cancels_or_fails_frees_its_units() -> None:
 
 
 def test_a_dropped_hold_is_logged_unless_it_is_a_cart(caplog: pytest.LogCaptureFixture) -> None:
-    tenure.pool("concert").create(2)
-
-    tenure.reserve("concert", key="cart", renew=False)
-    tenure.reserve("concert", key="forgotten")
+    for pool, renew in ("cart", False), ("forgotten", True):
+        tenure.pool(pool).create(1)
+        tenure.reserve(pool, key="ada", renew=renew)
     gc.collect()
 
-    assert caplog.text.count("without confirm() or cancel()") == 1
+    assert logged(caplog, "`forgotten` was dropped without confirm() or cancel()") == ["WARNING"]
+    assert not logged(caplog, "`cart`")
 
 
 def test_the_guide_runs_each_missed_tick() -> None:
