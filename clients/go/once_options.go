@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"reflect"
+	"time"
 )
 
 type (
@@ -31,6 +32,7 @@ type workOptions struct {
 	options
 	onUnknown    OnUnknown
 	hasOnUnknown bool
+	retryFor     time.Duration // 0 selects the server's default
 	failsWith    []func(error) bool
 	settle       Settle
 	scope        string // of the record; a step has that of its queue
@@ -47,6 +49,8 @@ type workOptions struct {
 
 var errUnusedSettle = invalid("with Retry, Skip or Webhook, Settle is never called: remove one of the options")
 
+var errUnusedRetryFor = invalid("RetryFor has no effect without Retry: remove it")
+
 func defaultWorkOptions() workOptions {
 	return workOptions{options: defaultOptions(), onUnknown: Ask, task: unsupervised{}}
 }
@@ -61,6 +65,9 @@ func collectWorkOptions[O workOption](all []O) (workOptions, error) {
 
 	if o.settle != nil && o.onUnknown != Ask {
 		return o, errUnusedSettle
+	}
+	if o.retryFor > 0 && o.onUnknown != Retry {
+		return o, errUnusedRetryFor
 	}
 	return o, nil
 }
@@ -93,7 +100,8 @@ const (
 	// Ask refuses the next caller with ErrNeedsReconcile until a person or Settle has decided. It
 	// is the default.
 	Ask OnUnknown = "ASK"
-	// Retry repeats the work, so it may happen twice.
+	// Retry repeats the work, so it may happen twice. After 23 hours, or after [RetryFor], it is
+	// like Ask.
 	Retry OnUnknown = "RETRY"
 	// Skip counts the work as done if its process died or lost contact, so it may never have
 	// happened. After an error of the work, it is like Ask. Only Once and Step accept it.
@@ -110,6 +118,29 @@ func (d OnUnknown) applyToWork(o *workOptions) error {
 
 func (OnUnknown) forOnce() {}
 func (OnUnknown) forStep() {}
+
+// RetryFor is how long Retry repeats work, counted from the first attempt whose outcome is still
+// unknown. After that, the work needs a decision, as with Ask. A later call cannot extend it.
+//
+// The default is 23 hours, because many providers forget a key after 24. A Webhook has no limit by
+// default.
+type RetryFor time.Duration
+
+// RetryForever lets Retry repeat work without a limit. Use it for work that is safe to repeat at
+// any time, such as a read.
+const RetryForever = RetryFor(RetainForever)
+
+func (r RetryFor) applyToWork(o *workOptions) error {
+	if r < RetryFor(time.Second) || r > RetryForever {
+		return invalid("RetryFor must be between 1s and 100 years, not %v: "+
+			"write tenure.RetryFor(48 * time.Hour) or tenure.RetryForever", time.Duration(r))
+	}
+	o.retryFor = time.Duration(r)
+	return nil
+}
+
+func (RetryFor) forOnce() {}
+func (RetryFor) forStep() {}
 
 // Fingerprint describes the content of the work, such as the amount of a charge. A call with the
 // same key and another fingerprint gets ErrMismatch. A string and a []byte count unchanged, and

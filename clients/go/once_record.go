@@ -124,6 +124,9 @@ func (c *Client) begin(
 	if o.retention > 0 {
 		body["retention_ms"] = o.retention.Milliseconds()
 	}
+	if o.retryFor > 0 {
+		body["retry_for_ms"] = o.retryFor.Milliseconds()
+	}
 	if o.settle != nil {
 		body["has_settle"] = true
 	}

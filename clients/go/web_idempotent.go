@@ -32,7 +32,7 @@ const (
 const storeWait = 5 * time.Second
 
 // IdempotentOption is an option of Idempotent: Service, ServiceOf, MaxBody, IgnoreKey, KeyFrom,
-// Webhook, Retention, KeyRetention, TTL, Wait, OnUnknown or Settle.
+// Webhook, Retention, KeyRetention, TTL, Wait, OnUnknown, RetryFor or Settle.
 type IdempotentOption interface{ applyToWeb(*webOptions) error }
 
 type webOptions struct {
@@ -116,6 +116,7 @@ func (w Wait) applyToWeb(o *webOptions) error         { return w.apply(&o.option
 func (r Retention) applyToWeb(o *webOptions) error    { return r.apply(&o.options) }
 func (k KeyRetention) applyToWeb(o *webOptions) error { return k.apply(&o.options) }
 func (d OnUnknown) applyToWeb(o *webOptions) error    { return d.applyToWork(&o.workOptions) }
+func (r RetryFor) applyToWeb(o *webOptions) error     { return r.applyToWork(&o.workOptions) }
 func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.workOptions) }
 
 // Idempotent makes a handler run once for each Idempotency-Key, across all processes of a service.
@@ -146,7 +147,7 @@ func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.
 //   - After 408, a status of 500 or more, a panic, an incomplete response, a hijacked connection or
 //     the death of the process, the work may have been done. A retry gets 409 until a person decides
 //     (`tenure once reconcile`), or [Settle] does. With Retry, the handler runs again instead,
-//     perhaps for the second time.
+//     perhaps for the second time, until [RetryFor] has passed.
 //   - 401, 403, 407, 412, 419, 421, 423, 425, 428 and 429 free the key, because nothing was done. So
 //     does a 409 with Retry-After, or with Tenure's own in-flight refusal, and a 307 or 308 that leads
 //     to a login, or changes only the scheme or the host. Any other 409 is stored if the handler has
@@ -206,6 +207,9 @@ func middlewareOptions(explicit []IdempotentOption) (webOptions, error) {
 			return o, invalid("with Webhook, the next delivery always runs: remove Ask")
 		}
 		o.onUnknown = Retry
+	}
+	if o.retryFor > 0 && o.onUnknown != Retry {
+		return o, errUnusedRetryFor
 	}
 
 	if o.service == nil {

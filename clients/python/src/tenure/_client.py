@@ -271,6 +271,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         key_retention: Duration = KEY_RETENTION,
         max_body: int = MAX_BODY,
         on_unknown: Literal["ask", "retry"] | None = None,
+        retry_for: Duration | None = None,
         settle: Callable[[UnknownAttempt, Any], SettleResult] | None = None,
         profile: Literal["webhook"] | None = None,
     ) -> Rule:
@@ -300,6 +301,8 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         max_body: the largest request body in bytes. Larger ones get 413.
         on_unknown: what a retry gets if the outcome is unknown. `ask`, the default: it is refused,
         until someone has checked whether the work was done, and decided. `retry`: it runs.
+        retry_for: for how many seconds `retry` runs a request again, as in `once`. After that, it
+        is refused. The default is 23 hours, and for webhooks no limit.
         settle: with `ask`, finds out what happened. It gets an `UnknownAttempt` and the request,
         and returns `Done(body, status, headers)`, `NotDone()` or `Undecided()`. For a day after a
         restore, it is also asked about each new key, which gets 409 until it decides. The handler
@@ -309,7 +312,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         optional.
         """
         limits = (ttl, wait, retention, key_retention, max_body)
-        return Rule(self, caller, key, service, *limits, on_unknown, settle, profile)
+        return Rule(self, caller, key, service, *limits, on_unknown, retry_for, settle, profile)
 
 
 class Client(ClientBase[Lock, Worker]):

@@ -30,7 +30,7 @@ import { WorkScope } from "./work-scope.js";
 
 /** The options of `job.step`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
-export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" | "failsWith" | "ttl"> {
+export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" | "retryFor" | "failsWith" | "ttl"> {
   /** As for `once`. After `done` without a `result`, the step returns a placeholder. */
   settle?: ((attempt: UnknownAttempt) => StepSettlement<T> | Promise<StepSettlement<T>>) | undefined;
   /**
@@ -42,6 +42,7 @@ export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" |
 
 const STEP_OPTIONS: KnownOptions<StepOptions> = {
   onUnknown: "other",
+  retryFor: "other",
   failsWith: "other",
   ttl: "other",
   settle: "function",
@@ -204,7 +205,7 @@ export class Steps {
   async #runOrReplay<T>(call: HandlerCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
     const { name } = call;
     this.#attempt.claimName(call);
-    const [{ onUnknown, failsWith, settle, ttl, inserted }, work] = this.#splitOrEnd(call, rest);
+    const [{ onUnknown, retryFor, failsWith, settle, ttl, inserted }, work] = this.#splitOrEnd(call, rest);
 
     // A job is handed over only between steps, and when no `once` is running.
     const job = this.#job;
@@ -232,7 +233,7 @@ export class Steps {
     };
     const fields = { job_id: job.id, job_token: job.token, ...(inserted && { inserted }) };
     const step = { name, fields, beforeWork, afterWork, warnOfRepeat };
-    const options = { onUnknown, failsWith, settle, ttl } as WorkOptions<T>;
+    const options = { onUnknown, retryFor, failsWith, settle, ttl } as WorkOptions<T>;
 
     try {
       return await runOnce(this.#calls, { scope: this.#recordScope, key, step }, options, required(work));

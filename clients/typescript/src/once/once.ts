@@ -30,7 +30,7 @@ import {
 import { markEscaped, nextRun, showsNothingDone } from "./outcome.js";
 import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./record.js";
 import { decode, encode, fingerprintOf, headerOf, refuseConversion } from "./results.js";
-import { type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
+import { type SettleHook, type Settlement, type UnknownAttempt, retryPeriodMillis, unknownPolicy } from "./settle.js";
 
 /** Servers keep only this much of the reason for an unknown outcome. */
 const REASON_BYTES_MAX = 256;
@@ -69,6 +69,12 @@ export interface WorkOptions<T = any> {
    */
   onUnknown?: "ask" | "retry" | "skip" | undefined;
   /**
+   * How long `retry` repeats the work, counted from the first attempt whose outcome is still
+   * unknown: at least a second, or `Infinity`. After that, it is like `ask`. A later call cannot
+   * extend it. Default: 23 h, because many providers forget a key after 24.
+   */
+  retryFor?: Duration | number | undefined;
+  /**
    * The errors that prove that the work has failed for good, such as a declined card. Such a
    * failure is stored, and every caller gets a `FailedError`, including the first. An error never
    * matches if it is or wraps a timeout, a broken connection, a 5xx or an error of Tenure.
@@ -99,6 +105,7 @@ export const ONCE_OPTIONS: KnownOptions<OnceOptions> = {
   ttl: "other",
   wait: "other",
   onUnknown: "other",
+  retryFor: "other",
   failsWith: "other",
   settle: "function",
   retention: "other",
@@ -282,6 +289,7 @@ function beginSettings({ step }: Target, options: WorkOptions): Body {
     retention_ms: retentionMillis(retention, "retention"),
     fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
     on_unknown: unknownPolicy(options),
+    retry_for_ms: retryPeriodMillis(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
     ...step?.fields,
   };

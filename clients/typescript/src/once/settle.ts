@@ -9,6 +9,7 @@
 
 import { checkOptions, type KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
+import { type Duration, FOREVER_MS, retentionMillis } from "../transport/duration.js";
 import {
   InvalidError,
   mustResend,
@@ -88,6 +89,23 @@ export function unknownPolicy(options: { onUnknown?: string | undefined; settle?
   const policy = (options.onUnknown ?? "ask").toUpperCase();
   if (options.settle === undefined || policy === "ASK") return policy;
   throw new InvalidError('settle: it would never be called. Use it with onUnknown "ask", and without a profile');
+}
+
+/** Validates the option `retryFor`, and returns the API's `retry_for_ms`. */
+export function retryPeriodMillis(options: {
+  onUnknown?: string | undefined;
+  retryFor?: Duration | number | undefined;
+}): number | undefined {
+  const ms = retentionMillis(options.retryFor, "retryFor");
+  if (ms === undefined) return undefined;
+
+  if (unknownPolicy(options) !== "RETRY") {
+    throw new InvalidError('retryFor: it has no effect without onUnknown "retry", so remove it');
+  }
+  if (ms < 1000 || ms > FOREVER_MS) {
+    throw new InvalidError("retryFor: use between a second and 100 years, or Infinity for no limit");
+  }
+  return ms;
 }
 
 /** Asks the hook about the attempt in `refusal`. Returns whether its outcome is now decided. */

@@ -11,6 +11,9 @@ export type Duration = string | { ms: number } | { seconds: number };
 /** How long to wait: a duration, `0` to not wait, or `Infinity` to wait as long as it takes. */
 export type Wait = Duration | number;
 
+/** A hundred years, the longest period that the servers accept. */
+export const FOREVER_MS = 3_155_760_000_000;
+
 const UNITS: Record<string, number> = {
   ms: 1,
   s: 1000,
@@ -41,7 +44,7 @@ export function waitMillis(wait: Wait | undefined): number {
 
 /** Converts a retention to milliseconds. `Infinity` is the servers' limit of 100 years. */
 export function retentionMillis(retention: Duration | number | undefined, name: string): number | undefined {
-  return retention === Infinity ? 3_155_760_000_000 : millisOr(retention as Duration | undefined, name);
+  return retention === Infinity ? FOREVER_MS : millisOr(retention as Duration | undefined, name);
 }
 
 function parse(text: string): number | undefined {

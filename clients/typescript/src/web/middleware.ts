@@ -17,7 +17,14 @@ import { inspect, types } from "node:util";
 import { BegunWork } from "../once/begun-work.js";
 import { Attempt, ATTEMPT_TTL_MS, begin, type Replay } from "../once/record.js";
 import { headerOf } from "../once/results.js";
-import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
+import {
+  isUndecided,
+  type SettleHook,
+  type Settlement,
+  type UnknownAttempt,
+  retryPeriodMillis,
+  unknownPolicy,
+} from "../once/settle.js";
 import { checkOptions, type KnownOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
@@ -112,6 +119,11 @@ export interface IdempotentOptions<Request = any> {
   /** With `retry`, a request runs again even if it may have had an effect. Default: `ask`. */
   onUnknown?: "ask" | "retry" | undefined;
   /**
+   * How long `retry` runs a request again, as for `once`. After that, the request gets a 409.
+   * Default: 23 h, and for webhooks no limit.
+   */
+  retryFor?: Duration | number | undefined;
+  /**
    * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
    * ledger. `request` is the retry. Requires `onUnknown: "ask"`.
    */
@@ -132,6 +144,7 @@ export const IDEMPOTENT_OPTIONS: KnownOptions<IdempotentOptions> = {
   wait: "other",
   ttl: "other",
   onUnknown: "other",
+  retryFor: "other",
   settle: "function",
 };
 
@@ -315,6 +328,7 @@ function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): 
     key_retention_ms: retentionMillis(options.keyRetention, "keyRetention") ?? DEFAULTS.key_retention_ms,
     attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
     on_unknown: unknownPolicy(options),
+    retry_for_ms: retryPeriodMillis(options),
     ...(options.profile === "webhook" && { webhook: true }),
   };
   if (settings.retention_ms < RETENTION_MIN_MS) {

@@ -51,6 +51,7 @@ _HEARTBEAT = "/v1/queues:heartbeat"
 
 
 class StepOptions(TypedDict, total=False):
+    retry_for: Duration | None
     fails_with: FailsWith
     settle: Callable[[UnknownAttempt], SettleResult] | None
     ttl: Duration
@@ -193,6 +194,7 @@ class Job:
         work: Callable[[Attempt], object],
         *,
         on_unknown: Literal["ask", "retry", "skip"] = "ask",
+        retry_for: Duration | None = None,
         fails_with: FailsWith = None,
         settle: Callable[[UnknownAttempt], SettleResult] | None = None,
         ttl: Duration = TTL,
@@ -214,10 +216,11 @@ class Job:
         unknown outcome, a `Reject` counts only if it wraps an error that `once` would believe.
         on_unknown: what the next attempt does after a crash, or an error other than these,
         `RetryableError` and `Snooze`. `ask`: the job waits for a decision. `retry`: the work runs
-        again. `skip`: after a crash, the step returns `None`.
+        again, for 23 hours or for `retry_for`, and then the job waits. `skip`: after a crash, the
+        step returns `None`.
         inserted: a deployment has added this step before steps that running jobs may have done.
         Otherwise it looks like a renamed step, and those jobs pause until someone decides.
-        settle, ttl, allow_transaction: as in `once`.
+        retry_for, settle, ttl, allow_transaction: as in `once`.
 
         Steps run one at a time. Call this in the handler's own task or thread, and not inside a
         step, a `once` or a `settle` function, or the job is dead.
@@ -225,7 +228,7 @@ class Job:
         Every error but a stored failure ends the attempt with `AttemptEnded`. If the step runs
         elsewhere, needs a decision or meets a full server, the job waits without using an attempt.
         """
-        body = begin_body(name + "@" + self.effect_key, ttl, on_unknown, settle)
+        body = begin_body(name + "@" + self.effect_key, ttl, on_unknown, retry_for, settle)
         body.update(scope=self._step_scope, job_id=self.id, job_token=self.token)
         if inserted:
             body["inserted"] = True

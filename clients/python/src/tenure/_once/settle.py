@@ -13,7 +13,9 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
+from .._transport.clock import Duration
 from .._transport.core import Core, Json
+from .._transport.durations import retention_ms, seconds_of
 from .._transport.errors import (
     ConflictError,
     FencedError,
@@ -103,6 +105,21 @@ def check_settle(settle: object, on_unknown: str) -> None:
         raise InvalidError(f"settle is a {type(settle).__name__}: pass a function")
     if settle is not None and on_unknown != "ask":
         raise InvalidError(f"settle is never called if on_unknown is `{on_unknown}`: use only one")
+
+
+def policy_fields(on_unknown: str, retry_for: Duration | None, settle: object) -> Json:
+    """Checks the options for unknown outcomes, and returns them as fields of a begin."""
+    check_settle(settle, on_unknown)
+    fields: Json = {"on_unknown": on_unknown.upper()}
+    if retry_for is None:
+        return fields
+
+    if on_unknown != "retry":
+        raise InvalidError(f"retry_for has no effect if on_unknown is `{on_unknown}`: remove it")
+    seconds = seconds_of(retry_for, "retry_for")
+    if seconds < 1:
+        raise InvalidError(f"retry_for is {seconds:g} s: use at least 1, or math.inf for no limit")
+    return {**fields, "retry_for_ms": retention_ms(seconds, "retry_for")}
 
 
 @dataclass

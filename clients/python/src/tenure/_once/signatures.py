@@ -29,6 +29,7 @@ class OnceOptions(TypedDict, total=False):
     fingerprint: object
     ttl: Duration
     wait: Duration
+    retry_for: Duration | None
     settle: Callable[[UnknownAttempt], SettleResult] | None
     retention: Duration | None
     allow_transaction: bool

@@ -65,7 +65,7 @@ from .foreign_errors import releases_key, with_causes
 from .keys import Key, check_scope, key_text
 from .results import decode, encode, fingerprint_of
 from .scope import WorkScope, current_work
-from .settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
+from .settle import Done, Settler, SettleResult, UnknownAttempt, policy_fields
 
 log = logging.getLogger("tenure")
 
@@ -518,6 +518,7 @@ def once(
     ttl: Duration = TTL,
     wait: Duration = 0,
     on_unknown: Literal["ask", "retry", "skip"] = "ask",
+    retry_for: Duration | None = None,
     settle: Callable[[UnknownAttempt], SettleResult] | None = None,
     retention: Duration | None = None,
     allow_transaction: bool = False,
@@ -547,6 +548,9 @@ def once(
     crash. `ask`: `NeedsReconcileError`, until someone has checked and decided. `retry`: it does the
     work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps
     never was. After an error, `skip` is like `ask`.
+    retry_for: for how many seconds `retry` repeats the work, counted from the first attempt whose
+    outcome is still unknown: at least 1, or `math.inf`. After that, it is like `ask`. The default
+    is 23 hours, because many providers forget a key after 24. A later call cannot extend it.
     settle: with `ask`, finds out what happened, for example from the provider. It gets an
     `UnknownAttempt`, and returns `Done(result)`, `Failed(error)`, `NotDone()` or `Undecided()`. For
     a day after a restore, it is also asked about each new key, and `InFlightError` is raised until
@@ -561,7 +565,7 @@ def once(
     core = on._core
     until = now() + seconds_of(wait, "wait")
 
-    body = begin_body(key_text(key), ttl, on_unknown, settle)
+    body = begin_body(key_text(key), ttl, on_unknown, retry_for, settle)
     check_scope(scope)
     body["scope"] = scope
     if not allow_transaction:
@@ -581,15 +585,16 @@ def once(
     return outcome
 
 
-def begin_body(key: str, ttl: Duration, on_unknown: str, settle: object) -> Json:
+def begin_body(
+    key: str, ttl: Duration, on_unknown: str, retry_for: Duration | None, settle: object
+) -> Json:
     if on_unknown not in ("ask", "retry", "skip"):
         raise InvalidError(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
-    check_settle(settle, on_unknown)
     return {
         "key": key,
         "note": process(),
         "attempt_ttl_ms": milliseconds(ttl, "ttl"),
-        "on_unknown": on_unknown.upper(),
+        **policy_fields(on_unknown, retry_for, settle),
     }
 
 

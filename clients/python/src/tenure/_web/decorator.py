@@ -33,7 +33,7 @@ from typing import Any, cast
 
 from .._once.foreign_errors import ended_other_work, releases_key
 from .._once.keys import is_made_by_mistake
-from .._once.settle import Settler, UnknownAttempt, check_settle
+from .._once.settle import Settler, UnknownAttempt, policy_fields
 from .._once.work import Attempt, begin, begin_or_settle, undo
 from .._transport.clock import Duration, now
 from .._transport.core import Core, Json
@@ -117,6 +117,7 @@ class Rule:
     key_retention: Duration
     max_body: int
     on_unknown: str | None
+    retry_for: Duration | None
     settle: Any
     profile: str | None
 
@@ -138,7 +139,6 @@ class Rule:
             )
         if self.on_unknown not in ("ask", "retry"):
             raise InvalidError(f"on_unknown is `{self.on_unknown}`: use ask or retry")
-        check_settle(self.settle, self.on_unknown)
 
         if not self.max_body > 0:
             raise InvalidError(f"max_body is {self.max_body} bytes: it must be greater than 0")
@@ -151,7 +151,7 @@ class Rule:
             "attempt_ttl_ms": milliseconds(self.ttl, "ttl"),
             "retention_ms": retention_ms(retention, "retention"),
             "key_retention_ms": retention_ms(key_retention, "key_retention"),
-            "on_unknown": self.on_unknown.upper(),
+            **policy_fields(self.on_unknown, self.retry_for, self.settle),
         }
         if self.is_webhook:
             self.options["webhook"] = True
