@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
+	"slices"
 	"time"
 )
 
@@ -89,6 +90,11 @@ func newJob(payload []byte, options []JobOption) (Fields, error) {
 	if err != nil {
 		return nil, err
 	}
+	return o.mergeableJob(payload)
+}
+
+// mergeableJob is like job, but refuses a merge that would drop a payload in silence.
+func (o options) mergeableJob(payload []byte) (Fields, error) {
 	if len(payload) > 0 && o.fields["merge_key"] != nil && o.fields["on_duplicate"] == nil {
 		return nil, invalid("a MergeKey keeps only one payload, so say which: add tenure.OnDuplicateReplace() " +
 			"to keep the newer one, or tenure.OnDuplicateReturn() to keep the first")
@@ -99,6 +105,8 @@ func newJob(payload []byte, options []JobOption) (Fields, error) {
 func (o options) job(payload []byte) (Fields, error) {
 	isMerged := o.fields["merge_key"] != nil
 	switch {
+	case o.isUnfenced:
+		return nil, invalid("Unfenced has no effect on this job: pass it to EnqueueMany or Commit, or remove it")
 	case !isMerged && o.fields["merge_scope"] != nil:
 		return nil, invalid("MergeUntilDone has no effect without MergeKey")
 	case !isMerged && o.fields["key"] == nil && o.fields["on_duplicate"] != nil:
@@ -116,16 +124,22 @@ func (o options) job(payload []byte) (Fields, error) {
 
 // Enqueue adds a job to a queue. If the queue does not exist, it is created. With IdempotencyKey or
 // MergeKey, it may return an earlier job. If that job is dead or cancelled, nothing will run, and a
-// warning is logged.
+// warning is logged. Without an IdempotencyKey, it is fenced like a Put.
 func (c *Client) Enqueue(
 	ctx context.Context, queue string, payload []byte, options ...JobOption,
 ) (EnqueuedJob, error) {
-	job, err := newJob(payload, options)
+	o, err := collect(options)
+	if err != nil {
+		return EnqueuedJob{}, err
+	}
+	isUnfenced := o.isUnfenced || !lacksKey(o.fields)
+	o.isUnfenced = false // it belongs to the call, and a job would refuse it
+	job, err := o.mergeableJob(payload)
 	if err != nil {
 		return EnqueuedJob{}, err
 	}
 
-	added, err := c.enqueuePiece(ctx, queue, []Fields{job})
+	added, err := c.enqueuePiece(ctx, queue, []Fields{job}, isUnfenced)
 	if err != nil {
 		return EnqueuedJob{}, err
 	}
@@ -133,7 +147,9 @@ func (c *Client) Enqueue(
 }
 
 // enqueuePiece adds jobs in one request: all of them, or none.
-func (c *Client) enqueuePiece(ctx context.Context, queue string, jobs []Fields) (_ []EnqueuedJob, err error) {
+func (c *Client) enqueuePiece(
+	ctx context.Context, queue string, jobs []Fields, isUnfenced bool,
+) (_ []EnqueuedJob, err error) {
 	defer observeFailure(ctx, &err)
 	ctx, endSpan := c.tracer.StartSend(unobserved(ctx), queue)
 	onlyID := ""
@@ -146,7 +162,8 @@ func (c *Client) enqueuePiece(ctx context.Context, queue string, jobs []Fields) 
 	}
 
 	var reply struct{ Jobs []EnqueuedJob }
-	if err := c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": traced}, &reply); err != nil {
+	w := write{body: Fields{"queue": queue, "jobs": traced}, isUnfenced: isUnfenced}
+	if err := w.change(ctx, c, "queues:enqueue", &reply); err != nil {
 		return nil, err
 	}
 
@@ -192,16 +209,24 @@ type NewJob struct {
 // all jobs first, and then sends them in order, in pieces of up to 100.
 //
 // The call is not atomic. If a piece fails, it stops and returns an [*EnqueueManyError]. Give each
-// job an IdempotencyKey, so that you can repeat the whole call.
-func (c *Client) EnqueueMany(ctx context.Context, queue string, jobs []NewJob) ([]EnqueuedJob, error) {
+// job an IdempotencyKey, so that you can repeat the whole call. Otherwise each piece is fenced like
+// a Put.
+func (c *Client) EnqueueMany(
+	ctx context.Context, queue string, jobs []NewJob, options ...WriteOption,
+) ([]EnqueuedJob, error) {
+	o, err := collect(options)
+	if err != nil {
+		return nil, err
+	}
 	pieces, err := piecesOf(jobs)
 	if err != nil {
 		return nil, err
 	}
+	isUnfenced := o.isUnfenced || !slices.ContainsFunc(slices.Concat(pieces...), lacksKey)
 
 	all := make([]EnqueuedJob, 0, len(jobs))
 	for _, piece := range pieces {
-		added, err := c.enqueuePiece(ctx, queue, piece)
+		added, err := c.enqueuePiece(ctx, queue, piece, isUnfenced)
 		if err != nil {
 			return nil, newEnqueueManyError(err, all, len(piece), len(jobs))
 		}

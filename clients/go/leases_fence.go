@@ -1,6 +1,9 @@
 package tenure
 
-// The fence by default: a write of keys requires each lock that its context comes from.
+// The fence by default: a write requires each lock that its context comes from.
+//
+// A write is a change of keys or counters, or an enqueue or a reservation without a key. The lock's
+// next holder could make the same change, and nothing else would notice the repeat.
 //
 // A lock that was released in time is no longer required, so a goroutine may outlive it. A lock
 // that was lost refuses writes for ever, because the next holder may have written since. So does
@@ -16,6 +19,65 @@ import (
 	"fmt"
 	"slices"
 )
+
+// Unfenced makes a write ignore the locks that its context comes from. Locks that the call names
+// still count. The context itself ends with the lock, so to write after a loss, also use
+// context.WithoutCancel.
+//
+// It is an option of each call that [Lock.Context] lists. Pass it to the call itself: among the
+// options of a NewJob, OpEnqueue, AddToOutbox or a Schedule, it is ErrInvalid.
+func Unfenced() UnfencedOption { return UnfencedOption{} }
+
+// UnfencedOption is the type of [Unfenced].
+type UnfencedOption struct{}
+
+func (UnfencedOption) apply(o *options) error {
+	o.isUnfenced = true
+	return nil
+}
+
+func (UnfencedOption) forAdd()      {}
+func (UnfencedOption) forJob()      {}
+func (UnfencedOption) forReserve()  {}
+func (UnfencedOption) forSchedule() {}
+func (UnfencedOption) forWrite()    {}
+
+// write is a change that a lock may fence, with what its options have set.
+type write struct {
+	body       Fields
+	locks      []*Lock // the locks that the call names
+	isUnfenced bool
+}
+
+// send calls change with the conditions for the named locks and the enclosing ones.
+func (w write) send(ctx context.Context, c *Client, change func(locks []Fields) error) error {
+	sendWith := func(fences []*Lock) error {
+		var required []Fields
+		for _, lock := range slices.Concat(w.locks, fences) {
+			required = append(required, lock.required())
+		}
+		return change(required)
+	}
+
+	if w.isUnfenced {
+		return sendWith(nil)
+	}
+	return c.sendFenced(ctx, w.locks, sendWith)
+}
+
+// change makes the write as a call that has the field require_locks.
+func (w write) change(ctx context.Context, c *Client, call string, reply any) error {
+	return w.send(ctx, c, func(locks []Fields) error {
+		return c.Change(ctx, call, withLocks(w.body, locks), reply)
+	})
+}
+
+func withLocks(body Fields, locks []Fields) Fields {
+	if len(locks) == 0 {
+		return body
+	}
+	return body.with(Fields{"require_locks": locks})
+}
 
 // enclosingLocksKey is the key under which a context has its locks, the outermost first.
 type enclosingLocksKey struct{}

@@ -423,9 +423,13 @@ func (l *Lock) Slots() []int { return l.slots }
 // Context ends when the lock is lost or released, and with the context that was passed to Lock.
 // context.Cause returns the reason.
 //
-// Put, Delete, Update and Commit require the lock if they get this context, or one that is derived
-// from it, even by context.WithoutCancel. That ends with a Release in time, but never after a loss.
-// See [Unfenced].
+// These calls require the lock if they get this context, or one that is derived from it, even by
+// context.WithoutCancel:
+//   - Put, Delete, Update and Commit;
+//   - Counter.Add, Counter.Set and Next;
+//   - Enqueue, EnqueueMany and Reserve, unless each job or hold has an IdempotencyKey.
+//
+// That ends with a Release in time, but never after a loss. See [Unfenced].
 func (l *Lock) Context() context.Context { return l.ctx() }
 
 // Check returns ErrLost if another process may hold the lock. It reads the clock, so call it before

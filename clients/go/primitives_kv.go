@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"slices"
 )
 
 const (
@@ -114,36 +113,7 @@ func (c *Client) writeKey(ctx context.Context, call string, body Fields, options
 			return err
 		}
 	}
-
-	return w.send(ctx, c, func(locks []Fields) error {
-		if len(locks) == 0 {
-			return c.Change(ctx, call, body, reply)
-		}
-		return c.Change(ctx, call, body.with(Fields{"require_locks": locks}), reply)
-	})
-}
-
-// write is a change of keys, with what its options have set.
-type write struct {
-	body       Fields
-	locks      []*Lock // the locks that the call names
-	isUnfenced bool
-}
-
-// send calls change with the conditions for the named locks and the enclosing ones.
-func (w write) send(ctx context.Context, c *Client, change func(locks []Fields) error) error {
-	sendWith := func(fences []*Lock) error {
-		var required []Fields
-		for _, lock := range slices.Concat(w.locks, fences) {
-			required = append(required, lock.required())
-		}
-		return change(required)
-	}
-
-	if w.isUnfenced {
-		return sendWith(nil)
-	}
-	return c.sendFenced(ctx, w.locks, sendWith)
+	return w.change(ctx, c, call, reply)
 }
 
 // PutOption is an option of Put and Delete.
@@ -175,15 +145,12 @@ func RequireLock(lock *Lock) FenceOption {
 	}}
 }
 
-// Unfenced makes a write ignore the locks that its context comes from. Locks that the call names
-// still count. The context itself ends with the lock, so to write after a loss, also use
-// context.WithoutCancel.
-func Unfenced() FenceOption {
-	return fenceOption{func(w *write) error {
-		w.isUnfenced = true
-		return nil
-	}}
+func (UnfencedOption) applyTo(w *write) error {
+	w.isUnfenced = true
+	return nil
 }
+
+func (UnfencedOption) forFence() {}
 
 // IfRevision refuses the change with ErrConflict unless the key has this Revision of a Record.
 // Revision 0 means that the key does not exist.

@@ -46,7 +46,7 @@ func (r Renew) apply(o *options) error {
 func (Renew) forReserve() {}
 
 // Reserve holds units of a pool until Confirm or Cancel. If too few are left, it returns ErrHeld
-// at once, or waits as long as Wait allows.
+// at once, or waits as long as Wait allows. Without an IdempotencyKey, it is fenced like a Put.
 //
 // The hold is renewed until ctx ends. With the context of a Worker, Once or Idempotent, it is
 // renewed until that work returns instead. Renewals also end if the Reservation is garbage
@@ -81,10 +81,12 @@ func (c *Client) Reserve(
 	}
 
 	var reservation *Reservation
-	err = retryWhileInFlight(ctx, limit, func() (err error) {
-		reservation, err = c.reserve(ctx, pool, quantity, o)
+	w := write{isUnfenced: o.isUnfenced || !lacksKey(o.fields)}
+	send := func(locks []Fields) (err error) {
+		reservation, err = c.reserve(ctx, pool, quantity, locks, o)
 		return err
-	})
+	}
+	err = retryWhileInFlight(ctx, limit, func() error { return w.send(ctx, c, send) })
 	return reservation, err
 }
 
@@ -107,7 +109,9 @@ func retryWhileInFlight(ctx context.Context, limit time.Duration, call func() er
 }
 
 // reserve makes one call to reserve units, and starts renewing the hold if it needs that.
-func (c *Client) reserve(ctx context.Context, pool string, quantity int, o options) (*Reservation, error) {
+func (c *Client) reserve(
+	ctx context.Context, pool string, quantity int, locks []Fields, o options,
+) (*Reservation, error) {
 	handler := handlerOf(ctx)
 	if err := handler.check(); err != nil {
 		return nil, err
@@ -123,7 +127,7 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 	}
 	body := o.fields.with(Fields{"pool": pool, "quantity": quantity, "hold_ms": o.ttl.Milliseconds()})
 	var sent time.Duration
-	reserve := request{call: "reservations:reserve", body: body, leaseStart: &sent}
+	reserve := request{call: "reservations:reserve", body: withLocks(body, locks), leaseStart: &sent}
 	life := context.WithoutCancel(ctx)
 	withdraw := func(ctx context.Context, r request) error { return c.cancelWait(ctx, pool, r) }
 	if err := c.grant(ctx, life, reserve, o, &reply, withdraw); err != nil {

@@ -28,6 +28,16 @@ type (
 		option
 		forTake()
 	}
+	// AddOption is an option of Counter.Add: Min, Max or Unfenced.
+	AddOption interface {
+		option
+		forAdd()
+	}
+	// WriteOption is an option of Counter.Set, Next and EnqueueMany: Unfenced.
+	WriteOption interface {
+		option
+		forWrite()
+	}
 	// ResultOption is an option of the calls that read a job's result.
 	ResultOption interface {
 		option
@@ -72,6 +82,7 @@ type options struct {
 	fields       Fields // extra fields of the request
 	schedule     Fields // fields of a schedule, as opposed to its job
 	isFixed      bool   // the hold is not renewed
+	isUnfenced   bool
 }
 
 func defaultOptions() options { return options{ttl: 15 * time.Second, fields: Fields{}} }

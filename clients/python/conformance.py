@@ -95,6 +95,29 @@ def write_unnamed(a: Args) -> None:
         writer.put(key, value, fence=fence)
 
 
+def change_inside(a: Args) -> None:
+    """A change other than a write of keys, which names no lock either."""
+    name, how, fence = a["name"], a["how"], not a.get("unfenced")
+
+    if how == "add":
+        client.counter(name).add(fence=fence)
+    elif how == "set":
+        client.counter(name).set(10, fence=fence)
+    elif how == "next":
+        client.next(name, fence=fence)
+    elif how == "enqueue":
+        client.enqueue(name, "", key=a.get("key"), merge_key=a.get("merge_key"), fence=fence)
+    elif how == "enqueue_many":
+        jobs = [tenure.NewJob("", key=key or None) for key in a["keys"]]
+        client.enqueue_many(name, jobs, fence=fence)
+    else:
+        client.reserve(name, key=a.get("key"), ttl=600, renew=False, fence=fence)
+
+
+def retry_period(a: Args) -> float | None:
+    return a["retry_for_ms"] / 1000 if "retry_for_ms" in a else None
+
+
 class Warnings(logging.StreamHandler):  # type: ignore[type-arg]
     """Prints the client's warnings and errors, and keeps them for `log.warnings`."""
 
@@ -253,6 +276,7 @@ def once(a: Args) -> Any:
         scope=a.get("scope", ""),
         ttl=ttl,
         on_unknown=a["on_unknown"],
+        retry_for=retry_period(a),
         retention=retention,
         fingerprint=a.get("fingerprint"),
     )
@@ -694,6 +718,7 @@ def wait_value(a: Args, value: Any) -> Any:
 def step_options(a: Args) -> Args:
     return {
         "on_unknown": a.get("on_unknown", "ask"),
+        "retry_for": retry_period(a),
         "fails_with": declared(a),
         "settle": settle_at(a.get("settle")),
         "ttl": a.get("ttl_ms", 600_000) / 1000,
@@ -966,7 +991,9 @@ class AsyncWork(Work):
 
 
 @functools.cache
-def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: str | None) -> Any:
+def shop(
+    on_unknown: Any, retry_for: float | None, profile: Any, has_caller: bool, settle: str | None
+) -> Any:
     """A web service with one route."""
     import flask
 
@@ -978,6 +1005,7 @@ def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: str | None) ->
         key=lambda request: request.headers["Idempotency-Key"],
         caller=(lambda request: request.headers["X-User"]) if has_caller else None,
         on_unknown=on_unknown,
+        retry_for=retry_for,
         settle=settle_at(settle),
         profile=profile,
     )
@@ -1002,7 +1030,7 @@ def idempotent(a: Args) -> Any:
     if "host" in a:
         headers["Host"] = a["host"]
     browser = shop(
-        a.get("on_unknown"), a.get("profile"), "caller" in a, a.get("settle")
+        a.get("on_unknown"), retry_period(a), a.get("profile"), "caller" in a, a.get("settle")
     ).test_client()
     environ = {"scenario.args": a, "QUERY_STRING": a.get("query", "")}
     response = browser.post("/pay", headers=headers, data=a["body"], environ_overrides=environ)
@@ -1213,6 +1241,7 @@ ON: dict[str, Callable[[Any, Args], Any]] = {
     "lock.put": put_under,
     "locked.end": lambda it, a: it.end(),
     "fenced.put": lambda it, a: it.context.copy().run(write_unnamed, a),
+    "fenced.change": lambda it, a: it.context.copy().run(change_inside, a),
     "leader.state": lambda it, a: {"lost": it.lost},
     "leader.resign": lambda it, a: it.release(),
     "leader.put": put_under,

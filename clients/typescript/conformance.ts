@@ -82,6 +82,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return block.done();
   },
   "fenced.put": async (args, { context }: Block | Campaign) => void (await context.runInAsyncScope(write, null, args)),
+  "fenced.change": async (args, { context }: Block | Campaign) =>
+    void (await context.runInAsyncScope(change, null, args)),
 
   campaign: (args) => [new Campaign(args), {}],
   "campaign.state": (_, campaign: Campaign) => campaign.state(),
@@ -122,12 +124,19 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     work_ms,
     ttl_ms,
     on_unknown,
+    retry_for_ms,
     unknown,
     repeat,
     retention_ms,
     fingerprint,
   }) => {
-    const options = { scope, ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms) };
+    const options = {
+      scope,
+      ttl: ms(ttl_ms),
+      onUnknown: on_unknown,
+      retryFor: ms(retry_for_ms),
+      retention: ms(retention_ms),
+    };
     const done = await client.once(key, fingerprint === undefined ? options : { ...options, fingerprint }, async () => {
       await sleep(work_ms);
       if (unknown) throw new tenure.UnknownError("the effect", "the scenario wants this");
@@ -338,6 +347,19 @@ function write({ key, value, how, unfenced, namespace, other_client }: Args): Pr
   if (how === "update") return own.update(key, () => value, options);
   if (how === "txn") return own.transaction({ then: [{ put: { key, value } }] }, options);
   return own.put(key, value, options);
+}
+
+/** Makes a change other than a write of keys, which names no lock either. */
+function change({ name, how, key, keys, merge_key, unfenced }: Args): Promise<unknown> {
+  const options = unfenced ? { fence: false } : {};
+  const newJob = (key: string) => ({ payload: "", ...(key && { key }) });
+
+  if (how === "add") return client.counter(name).add(1, options);
+  if (how === "set") return client.counter(name).set(10, options);
+  if (how === "next") return client.next(name, options);
+  if (how === "enqueue") return client.enqueue(name, "", { ...options, ...keyed(key), mergeKey: merge_key });
+  if (how === "enqueue_many") return client.enqueueMany(name, keys.map(newJob), options);
+  return client.reserve(name, { ...options, ...keyed(key), ttl: "600s", renew: false });
 }
 
 function aborted(signal: AbortSignal): Promise<void> {
@@ -551,6 +573,7 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args): Prom
   const options = {
     ttl: ms(step.ttl_ms ?? 600_000),
     onUnknown: step.on_unknown,
+    retryFor: ms(step.retry_for_ms),
     failsWith: DECLARATIONS[step.declare],
     settle: settleAt(step.settle, String),
     inserted: step.inserted,
@@ -637,9 +660,10 @@ const shop = http.createServer((request, response) => {
   const route = JSON.parse(`${request.headers.route}`);
   const { status = 200, work_ms = 0, url, timeout_ms, on_unknown, profile, headers = {} } = route;
   const settle = settleAt(route.settle, (body) => ({ status: 200, body }));
+  const retryFor = ms(route.retry_for_ms);
   const name = request.headers.caller as string | undefined;
   const caller = profile && name === undefined ? undefined : () => name;
-  client.idempotent({ service: "shop", caller, onUnknown: on_unknown, profile, settle })(
+  client.idempotent({ service: "shop", caller, onUnknown: on_unknown, retryFor, profile, settle })(
     request,
     response,
     async () => {

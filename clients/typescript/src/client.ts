@@ -9,7 +9,7 @@ import { Schedule } from "./jobs/schedule.js";
 import { UPDATE_CALL } from "./jobs/work-scope.js";
 import { type Handler, work, WORKER_OPTIONS, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
 import { CAMPAIGN_OPTIONS, type CampaignOptions, runAsLeader } from "./leases/campaign.js";
-import { WRITE_OPTIONS, type WriteOptions } from "./leases/fence.js";
+import { changeFenced, WRITE_OPTIONS, type WriteOptions } from "./leases/fence.js";
 import { refuseIfAbandoned } from "./leases/lease.js";
 import { lock, LOCK_OPTIONS, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
 import { noteBindings, Session, SESSION_OPTIONS, type SessionOptions } from "./leases/session.js";
@@ -92,7 +92,7 @@ export class Client {
    * at once or after `wait`, and `work` never runs. If the lock is lost before `work` has ended,
    * this throws a `LostError`: another caller may have held it in the meantime.
    *
-   * `put`, `update`, `delete` and `transaction` in `work` require the lock: see `WriteOptions`.
+   * Writes in `work`, such as `put` and `enqueue`, require the lock: see `WriteOptions`.
    *
    * Without `work` it returns the lock, for `await using` or `release()`. Writes must then name it.
    */
@@ -288,7 +288,10 @@ export class Client {
     return idempotent(this.#calls, optionsOf("idempotent", rest, IDEMPOTENT_OPTIONS));
   }
 
-  /** Adds a job to a queue. A payload that is not text or bytes becomes JSON. */
+  /**
+   * Adds a job to a queue. A payload that is not text or bytes becomes JSON. Without a `key`, it is
+   * fenced like a `put`.
+   */
   async enqueue(queue: string, payload: unknown, ...rest: [options?: EnqueueOptions]): Promise<EnqueuedJob> {
     const options = optionsOf("enqueue", rest, ENQUEUE_OPTIONS);
     return named("enqueue", enqueue(this.#calls, queue, payload, options));
@@ -299,10 +302,10 @@ export class Client {
    * jobs first, and then sends them in order, in pieces of up to 100.
    *
    * The call is not atomic. If a piece fails, it stops and throws an `EnqueueManyError`. Give each
-   * job a `key`, so that you can repeat the whole call.
+   * job a `key`, so that you can repeat the whole call. Otherwise each piece is fenced like a `put`.
    */
-  async enqueueMany(queue: string, jobs: readonly NewJob[], ...rest: [options?: CallOptions]): Promise<EnqueuedJob[]> {
-    return enqueueMany(this.#calls, queue, jobs, optionsOf("enqueueMany", rest, CALL_OPTIONS));
+  async enqueueMany(queue: string, jobs: readonly NewJob[], ...rest: [options?: WriteOptions]): Promise<EnqueuedJob[]> {
+    return enqueueMany(this.#calls, queue, jobs, optionsOf("enqueueMany", rest, WRITE_OPTIONS));
   }
 
   /** Returns the handle of the job with this id, or with this key in a queue. It makes no call. */
@@ -380,11 +383,14 @@ export class Client {
     return new Counter(this.#calls, name);
   }
 
-  /** A number that no other caller gets. With `count` it is the first of that many numbers. */
-  async next(sequence: string, ...rest: [options?: { count?: number } & CallOptions]): Promise<number> {
-    const { count, signal } = optionsOf("next", rest, { ...CALL_OPTIONS, count: "other" });
-    const body = { name: sequence, block: count };
-    return Number((await this.#calls.change<{ first: string }>("/v1/sequences:next", body, { signal })).first);
+  /**
+   * A number that no other caller gets. With `count` it is the first of that many numbers. It is
+   * fenced like a `put`.
+   */
+  async next(sequence: string, ...rest: [options?: { count?: number } & WriteOptions]): Promise<number> {
+    const options = optionsOf("next", rest, { ...WRITE_OPTIONS, count: "other" });
+    const body = { name: sequence, block: options.count };
+    return Number((await changeFenced<{ first: string }>(this.#calls, "/v1/sequences:next", body, options)).first);
   }
 
   /** Returns a pool of identical units that can be reserved, such as seats. */
@@ -396,7 +402,7 @@ export class Client {
   /**
    * Reserves units of a pool while `work` runs, and confirms the reservation when `work` returns.
    * If `work` throws, the units are released. `work` also runs for a `key` that was confirmed
-   * before, so check `confirmed` in it.
+   * before, so check `confirmed` in it. Without a `key`, the reservation is fenced like a `put`.
    *
    * Without `work`, it returns a reservation for a fixed time, and requires `renew: false`.
    */

@@ -67,6 +67,8 @@ type line struct {
 		IfRevision                              *uint64 `json:"if_revision"`
 		Fail, Unknown, Declined                 bool
 		OnUnknown                               string `json:"on_unknown"`
+		RetryFor                                ms     `json:"retry_for_ms"`
+		Keys                                    []string
 
 		Prefix, Append, Calendar, Group, Tenant string
 		Service, Instance, Address              string
@@ -316,6 +318,12 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			return nil, err
 		}
 		return nil, writeInside(block, c, l)
+	case "fenced.change":
+		block, err := on[fencedWork](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		return nil, changeInside(block, c, l)
 	case "log.warnings":
 		return response{"count": clientLog.countWarnings(a.Contains)}, nil
 	case "lock.put", "leader.put":
@@ -451,6 +459,9 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		options := []tenure.OnceOption{a.Scope, tenure.TTL(a.TTL.duration())}
 		if a.OnUnknown != "" {
 			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
+		}
+		if a.RetryFor > 0 {
+			options = append(options, tenure.RetryFor(a.RetryFor.duration()))
 		}
 		if a.Fingerprint != nil {
 			options = append(options, tenure.Fingerprint(a.Fingerprint))
@@ -774,6 +785,9 @@ func (d *driver) idempotent(l line) (response, error) {
 	options := []tenure.IdempotentOption{tenure.Service("shop"), settleAt(a.Settle)}
 	if a.OnUnknown != "" {
 		options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
+	}
+	if a.RetryFor > 0 {
+		options = append(options, tenure.RetryFor(a.RetryFor.duration()))
 	}
 	if a.Profile == "webhook" {
 		options = append(options, tenure.Webhook())

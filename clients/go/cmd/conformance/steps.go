@@ -26,6 +26,7 @@ const (
 type step struct {
 	Name, URL, Settle string
 	OnUnknown         string `json:"on_unknown"`
+	RetryFor          ms     `json:"retry_for_ms"`
 	Retry             ms     `json:"retry_ms"`
 	Declare           any
 	Value, Gate       string
@@ -354,6 +355,7 @@ func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job) (a
 	ttl := cmp.Or(tenure.TTL(s.TTL.duration()), longTTL)
 	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl, declaring(s.Declare)}
 	options = addIf(options, s.Inserted, tenure.StepOption(tenure.Inserted))
+	options = addIf(options, s.RetryFor > 0, tenure.StepOption(tenure.RetryFor(s.RetryFor.duration())))
 
 	work := func(ctx context.Context, attempt tenure.Attempt) (string, error) {
 		for s.AwaitsCancel && !job.CancelRequested() {

@@ -360,7 +360,7 @@ class Client(ClientBase[Lock, Worker]):
 
             client.run_as_leader("scheduler", schedule, value="10.0.0.3:80")
 
-        The work writes keys only while it leads: see `put`. After a loss, it must return, and this
+        The work can write only while it leads: see `put`. After a loss, it must return, and this
         call campaigns again. **If the work is still running 30 s later, the process exits with
         status 1.** If the work returns or raises while it still leads, this call steps down, and
         passes on the result or the error.
@@ -504,6 +504,7 @@ class Client(ClientBase[Lock, Worker]):
         ttl: Duration = HOLD,
         wait: Duration = 0,
         renew: bool = True,
+        fence: bool = True,
     ) -> Reservation:
         """Reserves `quantity` units of `pool`, until the hold is confirmed or cancelled:
 
@@ -525,13 +526,15 @@ class Client(ClientBase[Lock, Worker]):
         renew: with `False`, the hold expires after `ttl`, like a cart that `Pool.confirm` sells
             later. Otherwise it is renewed until its block ends. Without a block, that is until the
             program drops it, or its job's handler ends.
+        fence: without a `key`, the call requires the locks of the enclosing blocks, like a `put`.
+            With `False`, it does not.
 
         An exception in the block cancels a hold. If the block ends without `confirm` or `cancel`,
         the units stay taken, and `InvalidError` is raised.
         """
         fields = key_fields(key, key_retention)
         flow = _reservations.reserve(
-            self._core, Reservation, pool, quantity, ttl, wait, renew, fields
+            self._core, Reservation, pool, quantity, ttl, wait, renew, fields, fence
         )
         return self._core.run(flow, "reserve")
 
@@ -643,20 +646,26 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         queue: str,
         payload: object,
         *,
+        fence: bool = True,
         allow_transaction: bool = False,
         **options: Unpack[JobOptions],
     ) -> AsyncEnqueuedJob:
         """Adds a job to a queue. See `Client.enqueue`."""
         added = await self._core.run_async(
-            _queues.add_job(self, queue, payload, options, allow_transaction), "enqueue"
+            _queues.add_job(self, queue, payload, options, fence, allow_transaction), "enqueue"
         )
         return AsyncEnqueuedJob(self._core, queue, options.get("key"), added)
 
     async def enqueue_many(
-        self, queue: str, jobs: Iterable[NewJob], *, allow_transaction: bool = False
+        self,
+        queue: str,
+        jobs: Iterable[NewJob],
+        *,
+        fence: bool = True,
+        allow_transaction: bool = False,
     ) -> builtins.list[AsyncEnqueuedJob]:
         """Adds any number of jobs to a queue. See `Client.enqueue_many`."""
-        flow = _bulk.add_jobs(self, AsyncEnqueuedJob, queue, jobs, allow_transaction)
+        flow = _bulk.add_jobs(self, AsyncEnqueuedJob, queue, jobs, fence, allow_transaction)
         return await self._core.run_async(flow, "enqueue_many")
 
     async def watch(
@@ -681,11 +690,12 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         ttl: Duration = HOLD,
         wait: Duration = 0,
         renew: bool = True,
+        fence: bool = True,
     ) -> AsyncReservation:
         """Reserves units of a pool. See `Client.reserve`."""
         fields = key_fields(key, key_retention)
         flow = _reservations.reserve(
-            self._core, AsyncReservation, pool, quantity, ttl, wait, renew, fields
+            self._core, AsyncReservation, pool, quantity, ttl, wait, renew, fields, fence
         )
         return await self._core.run_async(flow, "reserve")
 

@@ -2,9 +2,10 @@
 
 import { types } from "node:util";
 
+import { sendFenced, withLocks, WRITE_OPTIONS, type WriteOptions } from "../leases/fence.js";
 import { type Id, idText } from "../once/keys.js";
 import { checkOptions, content, type KnownOptions, refuseMissing } from "../transport/arguments.js";
-import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
+import type { Body, Calls } from "../transport/calls.js";
 import { brand } from "../transport/copies.js";
 import { type Duration, millis, millisOr, retentionMillis } from "../transport/duration.js";
 import {
@@ -33,7 +34,7 @@ const PIECE_JOBS_MAX = 100;
 const PIECE_BYTES_MAX = PAYLOAD_BYTES_MAX;
 
 /** The options of `enqueue`. */
-export interface EnqueueOptions extends JobOptions, CallOptions {}
+export interface EnqueueOptions extends JobOptions, WriteOptions {}
 
 /** A job for `enqueueMany`. */
 export interface NewJob extends JobOptions {
@@ -160,7 +161,7 @@ export const JOB_OPTIONS: KnownOptions<JobOptions> = {
 };
 
 /** @internal */
-export const ENQUEUE_OPTIONS: KnownOptions<EnqueueOptions> = { ...JOB_OPTIONS, ...CALL_OPTIONS };
+export const ENQUEUE_OPTIONS: KnownOptions<EnqueueOptions> = { ...JOB_OPTIONS, ...WRITE_OPTIONS };
 
 const NEW_JOB_FIELDS: KnownOptions<NewJob> = { ...JOB_OPTIONS, payload: "other" };
 
@@ -235,7 +236,8 @@ export async function enqueue(
   payload: unknown,
   options: EnqueueOptions,
 ): Promise<EnqueuedJob> {
-  const [added] = await enqueuePiece(calls, queue, [mergeableJob(payload, options)], options.signal);
+  const jobs = [mergeableJob(payload, options)];
+  const [added] = await enqueuePiece(calls, queue, jobs, writeOptions(jobs, options));
   return added as EnqueuedJob;
 }
 
@@ -244,27 +246,35 @@ export async function enqueueMany(
   calls: Calls,
   queue: string,
   jobs: readonly NewJob[],
-  { signal }: CallOptions,
+  options: WriteOptions,
 ): Promise<EnqueuedJob[]> {
   if (!Array.isArray(jobs)) throw new InvalidError("jobs: give an array, such as [{ payload, key }]");
   // The caller may change its array during the call.
   const checked = Array.from(jobs, checkedJob);
+  const write = writeOptions(checked, options);
 
   const added: EnqueuedJob[] = [];
   for (const piece of piecesOf(checked)) {
-    const wasAborted = signal?.aborted === true;
+    // A `LostError` may come from the fence, or from a signal that has ended a request in flight.
+    let wasSent = false;
+    const onSend = () => (wasSent ||= !write.signal?.aborted);
     try {
-      added.push(...(await named("enqueueMany", enqueuePiece(calls, queue, piece, signal))));
+      added.push(...(await named("enqueueMany", enqueuePiece(calls, queue, piece, write, onSend))));
     } catch (cause) {
       // Handlers, and the listener for unhandled rejections, recognize this error by its class.
       if (cause instanceof AttemptEndedError) throw cause;
 
       const hadNoEffect =
-        wasAborted || [RefusedError, UnavailableError, InvalidError].some((kind) => cause instanceof kind);
+        !wasSent || [RefusedError, UnavailableError, InvalidError].some((kind) => cause instanceof kind);
       throw new EnqueueManyError(cause, added, hadNoEffect ? 0 : piece.length, checked.length);
     }
   }
   return added;
+}
+
+/** Jobs that all have a key cannot repeat, so they need no fence. */
+function writeOptions(jobs: Body[], { fence, signal }: WriteOptions): WriteOptions {
+  return { fence: jobs.every(({ key }) => key !== undefined) ? false : fence, signal };
 }
 
 /** Like `mergeableJob`, but its errors name the job. */
@@ -304,7 +314,8 @@ function enqueuePiece(
   calls: Calls,
   queue: string,
   jobs: Body[],
-  signal: AbortSignal | undefined,
+  options: WriteOptions,
+  onSend?: () => void,
 ): Promise<EnqueuedJob[]> {
   const span = messagingSpan("send", queue, jobs.length > 1 ? { "messaging.batch.message_count": jobs.length } : {});
   return span.endAfter(async () => {
@@ -312,7 +323,10 @@ function enqueuePiece(
     span.run(() => jobs.forEach((job) => Object.assign(job, traceFields(job.headers as object | undefined))));
 
     type EnqueueResponse = { jobs: { id: string; duplicate: boolean; state?: string }[] };
-    const response = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs }, { signal });
+    const response = await sendFenced(calls, [], options, (locks) => {
+      onSend?.();
+      return calls.change<EnqueueResponse>("/v1/queues:enqueue", withLocks({ queue, jobs }, locks), options);
+    });
 
     return jobs.map((job, at) => {
       const { id = "", duplicate = false, state } = response.jobs[at] ?? {};

@@ -9,7 +9,7 @@ import { InvalidError, NotFoundError } from "../transport/errors.js";
 import { DELIVERY_OPTIONS, type EnqueueOptions, newJob } from "./enqueue.js";
 
 /** The options of a schedule and of its jobs. */
-export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "key" | "keyRetention" | "onDuplicate"> {
+export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "fence" | "key" | "keyRetention" | "onDuplicate"> {
   /** The IANA time zone of the calendar, such as `Europe/Berlin`. Default: UTC. */
   timeZone?: string | undefined;
   /** Skips a tick while the previous job is unfinished. Not with `mergeKey`. Default: false. */

@@ -1,4 +1,7 @@
-// The fence by default: a write of keys requires the lock of each block that encloses it.
+// The fence by default: a write requires the lock of each block that encloses it.
+//
+// A write is a change of keys or counters, or an enqueue or a reservation without a key. The lock's
+// next holder could make the same change, and nothing else would notice the repeat.
 //
 // A lock that was released in time is no longer required, so a task may outlive its block. A lock
 // that was lost refuses writes for ever, because the next holder may have written since. So does
@@ -13,11 +16,13 @@ import { currentFences, type Fence, withContext } from "../transport/context.js"
 import { FencedError, LostError, type RefusedError, SessionExpiredError } from "../transport/errors.js";
 import { onAbort } from "../transport/signals.js";
 
-/** The options of every call that writes keys. */
+/** The options of every call that a lock fences. */
 export interface WriteOptions extends CallOptions {
   /**
    * In the work of `lock`, `leader` or `runAsLeader`, a write requires that lock, if it has the
    * same cluster and namespace. `false` turns that off. Locks that the call names still count.
+   *
+   * An enqueue or a reservation with a `key` is never fenced, because it cannot repeat.
    */
   fence?: boolean | undefined;
 }
@@ -30,6 +35,19 @@ const OPT_OUT = "The write is in the block of that lock. To write without it, pa
 /** @internal Runs the block of a lock. */
 export function runFenced<T>(fence: Fence, block: () => T): T {
   return withContext({ fences: [...currentFences(), fence] }, block);
+}
+
+/** @internal Makes a change that requires the enclosing locks. */
+export function changeFenced<T>(calls: Calls, path: string, body: Body, options: WriteOptions): Promise<T> {
+  const { signal } = options;
+  return sendFenced(calls, [], options, (locks) => calls.change<T>(path, withLocks(body, locks), { signal }));
+}
+
+/** @internal Adds conditions to those that a request has in `require_locks`. */
+export function withLocks(body: Body, locks: Body[]): Body {
+  if (locks.length === 0) return body;
+  const named = (body.require_locks ?? []) as Body[];
+  return { ...body, require_locks: [...named, ...locks] };
 }
 
 /** @internal Calls `send` with a condition for each enclosing lock that is not named. */

@@ -1,6 +1,6 @@
 // Keys and values, and what a change may require.
 
-import { sendFenced, WRITE_OPTIONS, type WriteOptions } from "../leases/fence.js";
+import { sendFenced, withLocks, WRITE_OPTIONS, type WriteOptions } from "../leases/fence.js";
 import type { LockGuard } from "../leases/lock.js";
 import type { Session } from "../leases/session.js";
 import type { KnownOptions } from "../transport/arguments.js";
@@ -134,8 +134,7 @@ export function writeKey<T>(
   options: Requirements & WriteOptions,
 ): Promise<T> {
   const body = Object.assign(fields, requirements(options));
-  return sendFenced(calls, [options.requireLock].flat(), options, (fences) => {
-    const fenced = fences.length === 0 ? body : { ...body, require_locks: [...body.require_locks, ...fences] };
-    return calls.change<T>(path, fenced, options);
-  });
+  return sendFenced(calls, [options.requireLock].flat(), options, (locks) =>
+    calls.change<T>(path, withLocks(body, locks), options),
+  );
 }

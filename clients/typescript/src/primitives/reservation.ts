@@ -3,6 +3,7 @@
 // Only a reservation with a work function is renewed. Without one, the client could not tell that
 // an error has ended the work, and would hold the units for as long as the process lives.
 
+import { sendFenced, withLocks, WRITE_OPTIONS, type WriteOptions } from "../leases/fence.js";
 import { Lease, refuseIfAbandoned, renewIfLate } from "../leases/lease.js";
 import { type Id, idText } from "../once/keys.js";
 import { type KnownOptions, optionsOf, refuseOptions } from "../transport/arguments.js";
@@ -22,7 +23,7 @@ import {
 import { alive, isStopping, onAbort, sleep } from "../transport/signals.js";
 
 /** The options of `reserve`. */
-export interface ReserveOptions extends CallOptions {
+export interface ReserveOptions extends WriteOptions {
   /** How many units to reserve. Default: 1. */
   quantity?: number | undefined;
   /** How long the reservation outlives its last renewal. Default: 1 minute. */
@@ -46,7 +47,7 @@ export interface ReserveOptions extends CallOptions {
 
 /** @internal */
 export const RESERVE_OPTIONS: KnownOptions<ReserveOptions> = {
-  ...CALL_OPTIONS,
+  ...WRITE_OPTIONS,
   quantity: "other",
   ttl: "other",
   renew: "boolean",
@@ -263,6 +264,7 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
   const key = "key" in options ? idText(options.key) : undefined;
   const key_retention_ms = retentionMillis(options.keyRetention, "keyRetention");
   const hold_ms = millisOr(options.ttl, "ttl", TTL_MS);
+  const write = { fence: key === undefined ? options.fence : false, signal };
 
   let wait_ms = Math.min(waitMillis(options.wait), WAIT_MAX_MS);
   const waitUntil = bootTime() + wait_ms;
@@ -270,7 +272,8 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
     refuseIfAbandoned();
     try {
       const sent = notAfterNow();
-      const hold = await reserveOnce(calls, { pool, quantity, hold_ms, wait_ms, key, key_retention_ms }, signal);
+      const body = { pool, quantity, hold_ms, wait_ms, key, key_retention_ms };
+      const hold = await sendFenced(calls, [], write, (locks) => reserveOnce(calls, withLocks(body, locks), signal));
       const granted = await extendIfLate(calls, hold, sent, signal);
       const reservation = new Reservation(calls, hold, key, granted, renew);
       refuseIfAbandoned(() => reservation.cancel());

@@ -74,23 +74,34 @@ class EnqueueManyError(TenureError):
 
 
 def enqueue_many(
-    on: HasCore, queue: str, jobs: Iterable[NewJob], *, allow_transaction: bool = False
+    on: HasCore,
+    queue: str,
+    jobs: Iterable[NewJob],
+    *,
+    fence: bool = True,
+    allow_transaction: bool = False,
 ) -> Flow[list[EnqueuedJob]]:
     """Adds any number of jobs to `queue`, in order, and returns a `JobHandle` for each:
 
         tenure.enqueue_many("mails", (tenure.NewJob(user, key=user) for user in users))
 
     jobs: the `NewJob`s. All are read before the first is sent, in pieces of up to 100.
+    fence: as in `enqueue`. Unless every job has a `key`, each piece requires the enclosing locks.
     allow_transaction: as in `enqueue`.
 
     If a piece fails, this stops and raises `EnqueueManyError`, which says what became of each job.
     A repeat of the call adds no job with a `key` twice.
     """
-    return add_jobs(on, EnqueuedJob, queue, jobs, allow_transaction)
+    return add_jobs(on, EnqueuedJob, queue, jobs, fence, allow_transaction)
 
 
 def add_jobs[J: EnqueuedJobBase](
-    on: HasCore, kind: type[J], queue: str, jobs: Iterable[NewJob], allow_transaction: bool
+    on: HasCore,
+    kind: type[J],
+    queue: str,
+    jobs: Iterable[NewJob],
+    fence: bool,
+    allow_transaction: bool,
 ) -> Flow[list[J]]:
     jobs = list(jobs)
     for position, job in enumerate(jobs):
@@ -103,10 +114,11 @@ def add_jobs[J: EnqueuedJobBase](
         django_db.refuse_enqueue(queue)
 
     core = on._core
+    is_fenced = fence and any(job.key is None for job in jobs)
     enqueued: list[J] = []
     for piece in _pieces(jobs):
         try:
-            results = yield from send_jobs(core, queue, [job._fields for job in piece])
+            results = yield from send_jobs(core, queue, [job._fields for job in piece], is_fenced)
         except TenureError as error:
             raise _stopped(error, queue, enqueued, piece, jobs) from error
         for job, added in zip(piece, results, strict=True):

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal, TypedDict, Unpack
 
 from .._leases import django_db
+from .._leases.fence import change_fenced
 from .._once.keys import Id, id_text, key_fields
 from .._once.results import to_json
 from .._transport import core, traces
@@ -59,6 +60,7 @@ def enqueue(
     queue: str,
     payload: object,
     *,
+    fence: bool = True,
     allow_transaction: bool = False,
     **options: Unpack[JobOptions],
 ) -> Flow[EnqueuedJob]:
@@ -67,6 +69,8 @@ def enqueue(
 
     payload: up to 256 KiB of text, bytes, or anything that JSON can hold. The handler reads it as
     `job.text`, `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.
+    fence: a job without a `key` requires the locks of the enclosing blocks, like a `put`. With
+    `False`, it does not.
     allow_transaction: allows the call inside a Django transaction, although the job can run before
     the commit, or after a rollback. By default, this raises `InvalidError`.
 
@@ -97,27 +101,32 @@ def enqueue(
     setting, initially a day.
     expire_after: the job is dead unless it starts within this many seconds. By default, it waits.
     """
-    added = yield from add_job(on, queue, payload, options, allow_transaction)
+    added = yield from add_job(on, queue, payload, options, fence, allow_transaction)
     return EnqueuedJob(on._core, queue, options.get("key"), added)
 
 
 def add_job(
-    on: HasCore, queue: str, payload: object, options: JobOptions, allow_transaction: bool
+    on: HasCore,
+    queue: str,
+    payload: object,
+    options: JobOptions,
+    fence: bool,
+    allow_transaction: bool,
 ) -> Flow[Json]:
     check_merge(payload, options)
     job = new_job(payload, options)
     if not allow_transaction:
         django_db.refuse_enqueue(queue)
 
-    [added] = yield from send_jobs(on._core, queue, [job])
+    [added] = yield from send_jobs(on._core, queue, [job], fence and "key" not in job)
     return added
 
 
-def send_jobs(core: Core, queue: str, jobs: list[Json]) -> Flow[list[Json]]:
+def send_jobs(core: Core, queue: str, jobs: list[Json], fence: bool) -> Flow[list[Json]]:
     """Adds all of the jobs in one call, or none. Returns the server's result for each."""
     with traces.send_span(queue) as span:
         request = {"queue": queue, "jobs": [span.inject(job) for job in jobs]}
-        response = yield from core.change("/v1/queues:enqueue", request)
+        response = yield from change_fenced(core, "/v1/queues:enqueue", request, fence)
         results: list[Json] = response["jobs"]
         if len(jobs) == 1:
             span.set("messaging.message.id", str(results[0]["id"]))

@@ -1,4 +1,7 @@
-"""The fence by default: a write of keys requires the lock of each block that encloses it.
+"""The fence by default: a write requires the lock of each block that encloses it.
+
+A write is a change of keys or counters, or an enqueue or a reservation without a key. The lock's
+next holder could make the same change, and nothing else would notice the repeat.
 
 A lock that was released in time is no longer required, so a task may outlive its block. A lock that
 was lost refuses writes for ever, because the next holder may have written since. So does the lock
@@ -15,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from .._transport.clock import now
+from .._transport.clock import Duration, now
 from .._transport.context import current_context, set_fences
 from .._transport.core import Core, Json
 from .._transport.errors import FencedError, LostError, RefusedError, SessionExpiredError, add_hint
@@ -99,9 +102,29 @@ def _enclosing() -> list[Fence]:
     return [fence for fence in current_context().fences if fence.is_required]
 
 
-def send_fenced(
-    core: Core, named: Sequence[Json], send: Callable[[list[Json]], Flow[Json]]
+def change_fenced(
+    core: Core,
+    path: str,
+    body: Json,
+    fence: bool,
+    timeout: Duration | None = None,
+    named: Sequence[Json] = (),
 ) -> Flow[Json]:
+    """Makes a change that requires the `named` locks, and with `fence` the enclosing ones."""
+
+    def send(enclosing: list[Json]) -> Flow[Json]:
+        return core.change(path, with_locks(body, [*named, *enclosing]), timeout)
+
+    return send_fenced(core, named, send) if fence else send([])
+
+
+def with_locks(body: Json, locks: list[Json]) -> Json:
+    return {**body, "require_locks": locks} if locks else body
+
+
+def send_fenced[T](
+    core: Core, named: Sequence[Json], send: Callable[[list[Json]], Flow[T]]
+) -> Flow[T]:
     """Calls `send` with the conditions for the enclosing locks, except for the `named` ones."""
     fences = [
         fence

@@ -7,7 +7,7 @@ Each entry of a block has its own grant, so leaving a block never releases a gra
 block has acquired: see `lock_owners.py`.
 
 A process may still believe that it holds a lock that it has lost: see `lease.py`. So the token
-must be checked where the damage would happen. For keys, a block does that: see `fence.py`.
+must be checked where the damage would happen. In Tenure, a block does that: see `fence.py`.
 """
 
 from __future__ import annotations

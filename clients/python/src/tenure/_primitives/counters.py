@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from .._leases.fence import change_fenced
 from .._transport.clock import Duration
 from .._transport.core import Json, given
 from .._transport.errors import NotFoundError, is_missing_namespace
@@ -14,15 +15,19 @@ def add(
     *,
     min: int | None = None,
     max: int | None = None,
+    fence: bool = True,
     timeout: Duration | None = None,
 ) -> Flow[int]:
     """Adds `by`, which may be negative, and returns the sum. Raises `ConflictError` if that would
     be below `min` or above `max`.
 
+    fence: with `False`, the locks of the enclosing blocks are not required. See `put`.
     timeout: seconds for this call, instead of the client's timeout.
     """
     body = add_body(counter.name, by, min, max)
-    return _value((yield from counter._core.change("/v1/counters:add", body, timeout)))
+    return _value(
+        (yield from change_fenced(counter._core, "/v1/counters:add", body, fence, timeout))
+    )
 
 
 def add_body(name: str, by: int, min: int | None, max: int | None) -> Json:
@@ -39,10 +44,10 @@ def get(counter: Handle) -> Flow[int]:
         return 0
 
 
-def set(counter: Handle, value: int) -> Flow[int]:
-    """Sets the counter to `value`, and returns it."""
+def set(counter: Handle, value: int, *, fence: bool = True) -> Flow[int]:
+    """Sets the counter to `value`, and returns it. `fence` is as for `add`."""
     body = {"name": counter.name, "value": value}
-    return _value((yield from counter._core.change("/v1/counters:set", body)))
+    return _value((yield from change_fenced(counter._core, "/v1/counters:set", body, fence)))
 
 
 def _value(response: Json) -> int:
@@ -65,8 +70,9 @@ class AsyncCounter(Handle):
     set = awaiting(set)
 
 
-def next(on: HasCore, name: str, count: int = 1) -> Flow[int]:
+def next(on: HasCore, name: str, count: int = 1, *, fence: bool = True) -> Flow[int]:
     """Takes `count` consecutive numbers from the sequence `name`, and returns the first. No other
-    caller gets them. A sequence starts at 1, and may have gaps."""
-    response = yield from on._core.change("/v1/sequences:next", {"name": name, "block": count})
+    caller gets them. A sequence starts at 1, and may have gaps. `fence` is as for `put`."""
+    body = {"name": name, "block": count}
+    response = yield from change_fenced(on._core, "/v1/sequences:next", body, fence)
     return int(response["first"])

@@ -15,7 +15,7 @@ from typing import (
 
 from .._jobs.queues import JobOptions, check_merge, new_job
 from .._leases import django_db
-from .._leases.fence import send_fenced
+from .._leases.fence import change_fenced, send_fenced
 from .._leases.locks import GrantBase
 from .._leases.session import SessionBase
 from .._once.keys import with_checked_keys
@@ -84,12 +84,7 @@ def _write(
 ) -> Flow[Json]:
     """Sends a put or a delete that requires `lock`, and with `fence` the enclosing locks."""
     named = [] if lock is None else [_required(lock)]
-
-    def send(enclosing: list[Json]) -> Flow[Json]:
-        locks = named + enclosing
-        return core.change(path, {**body, "require_locks": locks} if locks else body, timeout)
-
-    return send_fenced(core, named, send) if fence else send([])
+    return change_fenced(core, path, body, fence, timeout, named)
 
 
 def _expect(fact: str, number: int | None) -> Json:

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import logging
 
+from .._leases.fence import send_fenced, with_locks
 from .._leases.lease import WorkLease, is_late, keep_renewed
 from .._leases.session import process
 from .._once.scope import current_work
@@ -238,6 +239,7 @@ def reserve[H: ReservationBase](
     wait: Duration,
     renew: bool,
     keyed: Json,
+    fence: bool,
 ) -> Flow[H]:
     """Takes a hold, and starts renewing it if `renew` is set. While an earlier hold has the same
     key, this waits for it to be confirmed or to end."""
@@ -246,13 +248,15 @@ def reserve[H: ReservationBase](
     wait = seconds_of(wait, "wait")
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(keyed, owner_id=process())
+    is_fenced = fence and "key" not in body
 
     # A renewed hold may belong to a dead process. One with a fixed time is meant to stay.
     patience = EXPIRY_MARGIN + (ttl if renew else 0)
     wait_until = now() + wait
     while True:
+        send = functools.partial(_try_reserve, core, kind, body, wait)
         try:
-            hold = yield from _try_reserve(core, kind, body, wait)
+            hold = yield from (send_fenced(core, (), send) if is_fenced else send([]))
             break
         except InFlightError as error:
             pause = pause_before_retry(error, wait_until + patience)
@@ -272,11 +276,14 @@ def _ttl(extension: Json) -> int:
     return int(extension["remaining_ms"])
 
 
-def _try_reserve[H: ReservationBase](core: Core, kind: type[H], body: Json, wait: float) -> Flow[H]:
+def _try_reserve[H: ReservationBase](
+    core: Core, kind: type[H], body: Json, wait: float, locks: list[Json]
+) -> Flow[H]:
     """Makes one reserve call. If it is interrupted or gets no response, it is withdrawn."""
     current_context().check_new_lease()
 
     body = current_context().work.with_parent_job("/v1/reservations:reserve", body)
+    body = with_locks(body, locks)
     if wait:
         body = {**body, "wait_ms": milliseconds(wait, "wait")}
 
