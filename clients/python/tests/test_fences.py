@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 import tenure
 from conftest import Network, Server
-from patience import LONG, SOON, skip
+from patience import LONG, SOON, skip, until
 from tenure._transport.flows import ApiRequest, ApiResponse, Reply
+from test_bulk import keyed_jobs
 from test_locks import force_release
 
 WRITES: dict[str, Callable[..., object]] = {
@@ -22,7 +23,17 @@ WRITES: dict[str, Callable[..., object]] = {
     "transaction": lambda client, key, **options: client.transaction(
         tenure.Transaction().put(key, "x"), **options
     ),
+    "add": lambda client, key, **options: client.counter(key).add(**options),
+    "set": lambda client, key, **options: client.counter(key).set(1, **options),
+    "next": lambda client, key, **options: client.next(key, **options),
+    "enqueue": lambda client, key, **options: client.enqueue(key, "x", **options),
+    "reserve": lambda client, key, **options: reserve(client, key, **options),
 }
+
+
+def reserve(client: tenure.Client, pool: str, **options: Any) -> None:
+    client.pool(pool).create(1, if_absent=True)
+    client.reserve(pool, ttl=LONG, wait=LONG, renew=False, **options).cancel()
 
 
 def required_locks(network: Network) -> list[str]:
@@ -46,6 +57,74 @@ def test_a_refused_write_names_its_lock_and_the_way_out(
         WRITES[write](client, name, fence=False)
 
     WRITES[write](client, name)
+
+
+def test_asyncio_fences_the_same_calls(client: tenure.Client, name: str) -> None:
+    async def write_after_loss(own: tenure.AsyncClient) -> None:
+        with pytest.raises(tenure.FencedError):
+            await own.enqueue(name, "")
+        with pytest.raises(tenure.EnqueueManyError, match="`fence=False`"):
+            await own.enqueue_many(name, [tenure.NewJob("")])
+        with pytest.raises(tenure.FencedError):
+            await own.reserve(name)
+
+        await own.enqueue(name, "", fence=False)
+        await own.enqueue_many(name, [tenure.NewJob("")], fence=False)
+        await (await own.reserve(name, fence=False)).cancel()
+
+    async def main() -> None:
+        async with tenure.AsyncClient() as own:
+            with pytest.raises(tenure.FencedError):
+                async with own.lock(name, ttl=LONG) as held:
+                    force_release(client, held)
+                    await write_after_loss(own)
+
+    client.pool(name).create(1)
+    asyncio.run(main())
+
+    assert len(client.read("jobs", {"queue": name})["jobs"]) == 2
+
+
+def test_a_fenced_reservation_can_wait_and_stop_waiting(client: tenure.Client, name: str) -> None:
+    async def await_waiters(count: int) -> None:
+        def has_count() -> bool:
+            return int(client.read("pools:get", {"name": name})["pool"]["waiter_count"]) == count
+
+        await asyncio.to_thread(until, has_count, f"{count} waiters")
+
+    async def main() -> None:
+        async with tenure.AsyncClient() as own, own.lock(name, ttl=LONG):
+            first = await own.reserve(name, ttl=LONG)
+            cancelled = asyncio.create_task(own.reserve(name, ttl=LONG, wait=LONG))
+            await await_waiters(1)
+            patient = asyncio.create_task(own.reserve(name, ttl=LONG, wait=LONG))
+            await await_waiters(2)
+
+            cancelled.cancel()
+            await await_waiters(1)
+            await first.cancel()
+            await (await patient).cancel()
+
+    client.pool(name).create(1)
+    asyncio.run(main())
+
+    assert client.pool(name).available() == 1
+
+
+@pytest.mark.parametrize("loss", ["expired", "unnoticed"])
+def test_a_piece_that_the_fence_refuses_is_not_enqueued(
+    client: tenure.Client, name: str, loss: str
+) -> None:
+    jobs = [*keyed_jobs(100), tenure.NewJob("")]
+    error = tenure.LostError if loss == "expired" else tenure.FencedError
+
+    with pytest.raises(error), client.lock(name, ttl=LONG) as held:
+        skip(LONG) if loss == "expired" else force_release(client, held)
+        with pytest.raises(tenure.EnqueueManyError, match="`fence=False`") as raised:
+            client.enqueue_many(name, jobs)
+
+    assert isinstance(raised.value.__cause__, error)
+    assert raised.value.not_enqueued == jobs
 
 
 def test_a_named_lock_is_required_once_and_even_without_the_fence(

@@ -55,7 +55,7 @@ def test_a_write_needs_the_lock(client: tenure.Client, name: str, call: str) -> 
     assert [one.text for one in client.list(name)] == ["first", "first"]
 
 
-def force_release(client: tenure.Client, held: tenure.Grant) -> None:
+def force_release(client: tenure.Client, held: tenure.Grant | tenure.AsyncGrant) -> None:
     body = {"name": held.name, "expected_token": held.token, "reason": "a test"}
     client.change("locks:force-release", body)
 

@@ -15,10 +15,11 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from conftest import HERE, Server
+from conftest import HERE, Network, Server
 from patience import until
 from tenure._once import work as _work
 from tenure._once.keys import key_text
+from tenure._transport.durations import FOREVER_MS
 
 
 def twice(attempt: tenure.Attempt) -> Any:
@@ -219,12 +220,49 @@ def test_settle_decides_an_abandoned_attempt(client: tenure.Client, name: str) -
     assert client.once(name, twice, scope="", settle=lambda _: tenure.Done(7)).result == 7
 
 
+def removal(attempt: dict[str, Any]) -> dict[str, Any]:
+    """A transaction that removes the record of a running attempt, as a restore may."""
+    record = {"scope": attempt["scope"], "key": attempt["key"]}
+    release = {**record, "attempt": attempt["attempt"], "retryable": True}
+    return {"then": [{"idempotency_fail": release}, {"idempotency_delete": record}]}
+
+
 def test_work_whose_record_was_removed_returns_its_result(client: tenure.Client, name: str) -> None:
     def work(attempt: tenure.Attempt) -> str:
-        client._core.run(client._core.change("/v1/idempotency:delete", {"key": name}))
+        client.change("txn:run", removal(attempt._name))
         return "paid"
 
     assert client.once(name, work, scope="").result == "paid"
+
+
+@pytest.mark.parametrize(
+    "retry_for, sent",
+    [(None, None), (90, 90_000), (datetime.timedelta(days=1), 86_400_000), (math.inf, FOREVER_MS)],
+)
+def test_a_retry_period_is_sent_only_if_it_is_set(
+    client: tenure.Client, name: str, network: Network, retry_for: Any, sent: int | None
+) -> None:
+    client.once(name, lambda _: None, scope="", on_unknown="retry", retry_for=retry_for)
+
+    [begin] = (one for one in network.requests if one.url.endswith("idempotency:begin"))
+    assert json.loads(begin.body).get("retry_for_ms") == sent
+
+
+@pytest.mark.parametrize(
+    "options, message",
+    [
+        ({"retry_for": 60}, "retry_for has no effect if on_unknown is `ask`"),
+        ({"on_unknown": "retry", "retry_for": 0}, "retry_for is 0 s: use at least 1"),
+        ({"on_unknown": "retry", "retry_for": "1h"}, "retry_for is the text '1h'"),
+    ],
+)
+def test_a_wrong_retry_period_is_refused_before_any_call(
+    client: tenure.Client, name: str, options: Any, message: str
+) -> None:
+    with pytest.raises(tenure.InvalidError, match=message):
+        client.once(name, twice, scope="", **options)
+    with pytest.raises(tenure.InvalidError, match=message):
+        client.idempotent(service=name, caller=id, **options)
 
 
 def test_other_work_under_a_used_key_is_refused(client: tenure.Client, name: str) -> None:

@@ -31,6 +31,7 @@ from starlette.routing import Route, Router
 from tenure._transport.core import Core
 from tenure._transport.flows import NoResponse, Pause
 from tenure._web.decorator import WAIT
+from test_once import removal
 
 
 class ProviderError(Exception):
@@ -373,9 +374,8 @@ def test_a_request_whose_record_was_removed_gets_its_response(
     deliver = Core.deliver
 
     def delete_first(core: Core, path: str, body: Any, *rest: Any) -> Any:
-        record = {"scope": body["scope"], "key": body["key"]}
         shop.paid.append("deleted")
-        yield from core.change("/v1/idempotency:delete", record)
+        yield from core.change("/v1/txn:run", removal(body))
         yield from deliver(core, path, body, *rest)
 
     monkeypatch.setattr(Core, "deliver", delete_first)
