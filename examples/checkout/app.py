@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 import tenure
 import tenure.testing
 
+WEEK = 7 * 86400
 REFUND_PERIOD = 90 * 86400
 
 
@@ -17,17 +18,28 @@ def checkout(job):
     order, card = job.key, job.json()["card"]
     stock = tenure.pool("lamps")
 
-    # The pool, the bank and the queue have keys, so each step is safe to retry.
-    if not job.step("stock", lambda step: stock.take(order, key_retention=REFUND_PERIOD), on_unknown="retry"):
+    # Each step is safe to retry while the pool, the bank or the queue remembers its key.
+    taken = job.step(
+        "stock",
+        lambda step: stock.take(order, key_retention=REFUND_PERIOD),
+        on_unknown="retry",
+        retry_for=REFUND_PERIOD,
+    )
+    if not taken:
         return "sold out"
 
     try:
         job.step("charge", lambda step: pay(order, card, step.effect_key), on_unknown="retry", fails_with=CardError)
     except tenure.FailedError:
-        job.step("restock", lambda step: stock.give_back(order), on_unknown="retry")
+        job.step("restock", lambda step: stock.give_back(order), on_unknown="retry", retry_for=WEEK)
         return "declined"
 
-    job.step("receipt", lambda step: tenure.enqueue("mails", order, key=f"receipt-{order}").id, on_unknown="retry")
+    job.step(
+        "receipt",
+        lambda step: tenure.enqueue("mails", order, key=f"receipt-{order}").id,
+        on_unknown="retry",
+        retry_for=WEEK,
+    )
     return "paid"
 
 

@@ -19,13 +19,14 @@ else
     sleep "${WORK:-3}"
 fi
 
-# The server cannot know who writes this: a late write overwrites that of a newer owner.
-"$tenure" put report/careless "written by $worker" > /dev/null
+# Without the fence, the server cannot know who writes this: a late write overwrites that of a newer
+# owner. A write to any system that does not check tokens is like this one.
+"$tenure" put report/careless "written by $worker" --no-fence > /dev/null
 echo "worker $worker: careless write done"
 
-# The token is sent with the write, and is checked in the same commit.
+# Under `tenure lock`, the token is sent with the write, and is checked in the same commit.
 code=0
-"$tenure" put report/guarded "written by $worker" --require-lock "$TENURE_LOCK:$TENURE_TOKEN" > /dev/null || code=$?
+"$tenure" put report/guarded "written by $worker" > /dev/null || code=$?
 if [ "$code" -ne 0 ]; then
     echo "worker $worker: guarded write refused, exit code $code"
     exit "$code"

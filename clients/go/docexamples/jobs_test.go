@@ -117,7 +117,7 @@ func TestAStoredDeclineRestocksEvenAfterACrash(t *testing.T) {
 	checkout := func(ctx context.Context, job *tenure.Job) (string, error) {
 		_, err := tenure.Step(ctx, job, "charge", charge, tenure.Retry, tenure.FailsWith(ErrDeclined))
 		if _, declined := errors.AsType[*tenure.FailedError](err); declined {
-			_, err = tenure.Step(ctx, job, "restock", restock, tenure.Retry)
+			_, err = tenure.Step(ctx, job, "restock", restock, tenure.Retry, tenure.RetryFor(7*24*time.Hour))
 			return "declined", err
 		}
 		return "paid", err
@@ -163,7 +163,7 @@ func TestParallelPayoutsPayEachSellerOnce(t *testing.T) {
 			}
 			return struct{}{}, err
 		}
-		_, err := tenure.Step(ctx, job, "payouts", payAll, tenure.Retry)
+		_, err := tenure.Step(ctx, job, "payouts", payAll, tenure.Retry, tenure.RetryFor(30*24*time.Hour))
 		return err
 	}
 	check(t, client.ConfigureQueue(ctx, "payouts", tenure.Backoff(time.Hour, time.Hour)))
@@ -276,7 +276,7 @@ func cleanUpAfterUnknownStep(t *testing.T, step string, verdict tenure.Verdict) 
 				return err
 			}
 			if transfer.IsDone() {
-				_, err = tenure.Step(ctx, job, "book", book(transfer), tenure.Retry)
+				_, err = tenure.Step(ctx, job, "book", book(transfer), tenure.Retry, tenure.RetryForever)
 			} else {
 				_, err = tenure.Step(ctx, job, "refund", refund, tenure.Retry)
 			}

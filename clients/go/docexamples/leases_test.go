@@ -61,8 +61,12 @@ func buySeat(ctx context.Context, client *tenure.Client, bank *provider, order s
 		return "", err
 	}
 
-	_, err = pay(ctx, order, seat.EffectKey())
-	if errors.Is(err, ErrDeclined) {
+	charge := func(ctx context.Context, _ tenure.Attempt) (Receipt, error) {
+		return pay(ctx, order, seat.EffectKey())
+	}
+	_, err = tenure.OnceJSON(ctx, client, order, charge, tenure.Scope("concert-charge"), tenure.Retry,
+		tenure.FailsWith(ErrDeclined), tenure.Retention(400*24*time.Hour), tenure.Wait(30*time.Second))
+	if _, declined := errors.AsType[*tenure.FailedError](err); declined {
 		return "declined", seat.GiveBack(ctx)
 	} else if err != nil {
 		return "", err
@@ -88,6 +92,19 @@ func TestAnOrderWithAnUnknownOutcomeKeepsItsSeatAndItsEffectKey(t *testing.T) {
 	wantsOrder(t, client, bank, "order-ann", "paid")
 
 	wantsOneKeyTwice(t, bank.keys...)
+}
+
+func TestARepeatOfAPaidOrderDoesNotCallTheProvider(t *testing.T) {
+	ctx, client, _ := start(t)
+	check(t, client.Pool("concert").Create(ctx, 1))
+	bank := &provider{}
+
+	wantsOrder(t, client, bank, "order-ann", "paid")
+	wantsOrder(t, client, bank, "order-ann", "paid")
+
+	sale, err := client.Reserve(ctx, "concert", 1, tenure.IdempotencyKey("order-ann"))
+	check(t, err)
+	wantsEqual(t, bank.keys, []string{sale.EffectKey()})
 }
 
 func TestADeclinedOrderGivesItsSeatBack(t *testing.T) {

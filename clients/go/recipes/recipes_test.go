@@ -317,14 +317,15 @@ func TestChargeQueue(t *testing.T) {
 	check(t, err)
 	begun(t, directory, "charges.log")
 	first.kill(t)
-	endDelivery(t, added.ID)
+	effectKey := endDelivery(t, added.ID)
+	endAttempt(t, "charge@"+effectKey)
 	other, err := client.Enqueue(t.Context(), "charges", []byte("44"))
 	check(t, err)
 	next := start(t, directory, "charge-queue")
 	eventually(t, "both jobs are done", func() bool { return isDone(t, added.ID) && isDone(t, other.ID) })
 	next.terminate(t)
 	charges := strings.Join(lines(directory, "charges.log"), " ")
-	wanted := regexp.MustCompile(`^order_43_under_key_\w{64} order_44_under_key_\w{64}$`)
+	wanted := regexp.MustCompile(`^order_43_under_key_` + effectKey + ` order_44_under_key_\w{64}$`)
 	if !wanted.MatchString(charges) {
 		t.Fatal(charges)
 	}
@@ -453,6 +454,7 @@ func TestLastSeat(t *testing.T) {
 	first := startPaused(t, directory, "last-seat", "ann")
 	begun(t, directory, "charges.log")
 	first.kill(t)
+	endAttempt(t, "ann")
 	other := start(t, directory, "last-seat", "bob")
 	other.end(t)
 	repeats := []*program{start(t, directory, "last-seat", "ann"), start(t, directory, "last-seat", "ann")}
@@ -507,8 +509,8 @@ func TestEachProgramIsShortAndSaysHowToRunIt(t *testing.T) {
 			}
 		}
 		longer := map[string]int{
-			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 20,
-			"checkout": 47, "one-leader": 17, "lead-safely": 22, "leader-postgres": 43, "live-settings": 22,
+			"charge-once": 27, "charge-once-http": 37, "last-seat": 27, "cron-once-postgres": 24, "outbox-postgres": 20,
+			"checkout": 50, "charge-queue": 18, "one-leader": 17, "lead-safely": 22, "leader-postgres": 43, "live-settings": 22,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)

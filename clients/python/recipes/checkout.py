@@ -11,6 +11,7 @@
 import tenure
 from shop import CardError, pay
 
+WEEK = 7 * 86400
 REFUND_PERIOD = 90 * 86400
 stock = tenure.pool("lamps")
 
@@ -18,9 +19,12 @@ stock = tenure.pool("lamps")
 def checkout(job: tenure.Job) -> str:
     order = job.json()["order"]
 
-    # The pool, the payment provider and the queue have keys, so each step is safe to retry.
+    # Each step is safe to retry while the pool, the provider or the queue remembers its key.
     taken = job.step(
-        "stock", lambda step: stock.take(order, key_retention=REFUND_PERIOD), on_unknown="retry"
+        "stock",
+        lambda step: stock.take(order, key_retention=REFUND_PERIOD),
+        on_unknown="retry",
+        retry_for=REFUND_PERIOD,
     )
     if not taken:
         return "sold out"
@@ -33,13 +37,14 @@ def checkout(job: tenure.Job) -> str:
             fails_with=CardError,
         )
     except tenure.FailedError:
-        job.step("restock", lambda step: stock.give_back(order), on_unknown="retry")
+        job.step("restock", lambda step: stock.give_back(order), on_unknown="retry", retry_for=WEEK)
         return "declined"
 
     job.step(
         "receipt",
         lambda step: tenure.enqueue("mails", order, key=f"receipt-{order}").id,
         on_unknown="retry",
+        retry_for=WEEK,
     )
     return "paid"
 

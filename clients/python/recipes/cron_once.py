@@ -6,6 +6,7 @@
 # names the report, so the second one replaces the first.
 
 import datetime
+import math
 
 import tenure
 from shop import write_report
@@ -17,4 +18,5 @@ tenure.once(
     scope="report",
     wait=7200,
     on_unknown="retry",
+    retry_for=math.inf,
 )

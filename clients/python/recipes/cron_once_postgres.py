@@ -9,6 +9,7 @@
 # If it is killed after its write, `tenure_once` prevents a second row.
 
 import datetime
+import math
 
 import psycopg
 import tenure
@@ -24,5 +25,5 @@ def write_total(attempt: tenure.Attempt) -> None:
         db.execute(add, [total, *fence, attempt.effect_key])
 
 
-today = datetime.date.today()
-tenure.once(today.isoformat(), write_total, scope="total", wait=7200, on_unknown="retry")
+today = datetime.date.today().isoformat()
+tenure.once(today, write_total, scope="total", wait=7200, on_unknown="retry", retry_for=math.inf)

@@ -13,9 +13,10 @@ import sqlite3
 import time
 
 import tenure
-from shop import charge
+from shop import CardError, pay
 
 UNPAID = "select id from invoice where month = ? and not is_paid"
+KEY_RETENTION = 7 * 86400  # the default for the key of a job
 
 
 def bill_month(job: tenure.Job) -> str:
@@ -26,7 +27,7 @@ def bill_month(job: tenure.Job) -> str:
         tenure.enqueue_many("invoices", (tenure.NewJob(id, key=id) for [id] in rows))
         return time.time() + 3600
 
-    deadline = job.step("fan-out", fan_out, on_unknown="retry")
+    deadline = job.step("fan-out", fan_out, on_unknown="retry", retry_for=KEY_RETENTION)
 
     unpaid = len(db.execute(UNPAID, [job.text]).fetchall())
     if unpaid and time.time() < deadline:
@@ -36,7 +37,9 @@ def bill_month(job: tenure.Job) -> str:
 
 
 def bill(job: tenure.Job) -> None:
-    charge(job.text, job.effect_key)
+    job.step(
+        "charge", lambda _: pay(job.text, job.effect_key), on_unknown="retry", fails_with=CardError
+    )
     with sqlite3.connect("shop.db") as db:
         db.execute("update invoice set is_paid = true where id = ?", [job.text])
 

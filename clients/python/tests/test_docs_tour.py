@@ -146,11 +146,12 @@ def test_the_leader_sends_the_taxis() -> None:
     send_taxis.assert_called_once()
 
 
-def test_the_last_seat_stays_taken_after_its_payment() -> None:
+def test_the_last_seat_is_paid_once_and_stays_taken() -> None:
     tenure.pool("concert").create(1)
-    pay = Mock()
+    pay = Mock(return_value="receipt")
 
-    run_example(LAST_SEAT, "tenure.reserve", pay=pay)
+    for _ in range(2):
+        run_example(LAST_SEAT, "tenure.reserve", pay=pay)
 
     pay.assert_called_once()
     assert tenure.pool("concert").available() == 0

@@ -46,7 +46,7 @@ def test_a_recipe_is_short_and_says_how_to_run_it(path: Path) -> None:
     header, code = header_and_code(path)
 
     assert header.startswith("# ") and path.stem in header
-    assert len(code.splitlines()) <= (40 if "checkouts" in code or "fan-out" in code else 25)
+    assert len(code.splitlines()) <= (42 if "checkouts" in code or "fan-out" in code else 25)
 
 
 @pytest.mark.parametrize("program", ["charge_once", "charge_settled"])
@@ -145,7 +145,8 @@ def test_charge_queue(programs: Programs, client: tenure.Client, name: str) -> N
     first.kill()
     programs.start(recipe("charge_queue"))
     await_state(client, job, "done")
-    assert len(programs.lines("charges.log")) == 1
+    assert programs.lines("charges.log") == [f"order {name} {read_job(client, job)['effect_key']}"]
+    await_state(client, client.enqueue("charges", {"order": "declined"}).id, "dead")
     await_state(client, client.enqueue("charges", {"order": f"{name}-2"}).id, "done")
     assert len(programs.lines("charges.log")) == 2
 
@@ -270,6 +271,27 @@ def test_fan_out(programs: Programs, client: tenure.Client, name: str) -> None:
     until(lambda: not month.run_now() and month.status().state == "done", "the join")
     assert month.result() == "0 unpaid"
     assert len(programs.lines("charges.log")) == 3
+
+
+def test_fan_out_charges_once_although_the_provider_forgets_its_keys(
+    programs: Programs, own_server: Server
+) -> None:
+    programs.environment["TENURE_ENDPOINTS"] = own_server.address
+    with tenure.Client(own_server.address) as client:
+        # Without its table, the job dies after its charge.
+        invoice = client.enqueue("invoices", "ada-01", key="ada-01", max_attempts=1)
+        programs.start(recipe("fan_out"))
+        await_state(client, invoice.id, "dead")
+        effect_key = read_job(client, invoice.id)["effect_key"]
+        assert programs.lines("charges.log") == [f"order ada-01 {effect_key}"]
+
+        (programs.directory / "charges.log").unlink()
+        with closing(sqlite3.connect(programs.directory / "shop.db")) as db:
+            db.execute("create table invoice (id text, month text, is_paid bool default false)")
+        client.change("queues:redrive", {"queue": "invoices"})
+        await_state(client, invoice.id, "done")
+
+    assert programs.lines("charges.log") == []
 
 
 def test_fan_out_ends_at_its_deadline(programs: Programs, own_server: Server) -> None:
@@ -407,14 +429,20 @@ def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
 def test_last_seat(programs: Programs, client: tenure.Client) -> None:
     client.pool("finale").create(1)
     assert programs.run(recipe("last_seat"), "declined") == "The card was declined.\n"
-    ann = programs.start(recipe("last_seat"), "ann", role="pauses")
+    ann = programs.start(recipe("last_seat"), "ann", role="dies")
     until(lambda: programs.lines("charges.log"), "the payment")
     ann.kill()
     for _ in range(2):
         assert programs.run(recipe("last_seat"), "ann") == ""
-    assert len(programs.lines("charges.log")) == 1
+    sale = client.pool("finale").reservation("ann")
+    assert sale and programs.lines("charges.log") == [f"order ann {sale.effect_key}"]
     with pytest.raises(tenure.HeldError):
         client.reserve("finale")
+
+    # The provider forgets its keys.
+    (programs.directory / "charges.log").unlink()
+    assert programs.run(recipe("last_seat"), "ann") == ""
+    assert programs.lines("charges.log") == []
 
 
 def test_wiki_page(programs: Programs, client: tenure.Client) -> None:

@@ -14,6 +14,7 @@ import pytest
 import tenure
 from conftest import logged
 from pages import README, RESERVATIONS, ROOT, SCHEDULES, example, run_example
+from tenure.testing import Server
 
 pytestmark = pytest.mark.usefixtures("tenure_server")
 
@@ -42,6 +43,8 @@ def book(seats, key):
 
 def pay(order, *rest):
     if order.startswith("poor"):
+        with open(ledger, "a") as lines:
+            print(0, "declined", file=lines)
         raise CardError
     book(rest[0] if len(rest) == 2 else 1, rest[-1])
 
@@ -51,7 +54,8 @@ def pay_back(cart, seats, credit_note):
 
 
 class Shop:
-    def __init__(self, ledger: Path) -> None:
+    def __init__(self, ledger: Path, server: Server) -> None:
+        self.server = server
         self.ledger = ledger
         ledger.touch()
 
@@ -64,15 +68,24 @@ class Shop:
         command = [sys.executable, "-c", script, str(self.ledger), die, call]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
         assert ended.returncode in (0, -signal.SIGKILL), ended.stderr
+
+        # Otherwise the repeat would wait for the lease of the killed process.
+        running = self.server.client.read("idempotency", {"all_scopes": True, "state": "running"})
+        for record in running["records"]:
+            self.server.expire_attempt(record["key"])
         return ended.stdout.strip() or "killed"
+
+    def forget_keys(self) -> None:
+        """Makes the provider forget its keys, as it does after a day."""
+        self.ledger.write_text(re.sub(r" .*", "", self.ledger.read_text()))
 
     def paid_seats(self) -> int:
         return sum(int(line.split()[0]) for line in self.ledger.read_text().splitlines())
 
 
 @pytest.fixture
-def shop(tmp_path: Path) -> Shop:
-    return Shop(tmp_path / "ledger")
+def shop(tmp_path: Path, tenure_server: Server) -> Shop:
+    return Shop(tmp_path / "ledger", tenure_server)
 
 
 @pytest.mark.parametrize("die", ["before", "after", "end"])
@@ -91,6 +104,51 @@ def test_a_repeat_after_a_decline_and_a_kill_reports_the_decline(shop: Shop) -> 
     shop.run("buy('poor')", die="end")
 
     assert [shop.run("buy('poor')"), shop.run("buy('bob')")] == ["declined", "paid"]
+
+
+@pytest.mark.parametrize("pay", ["buy('ada')", "check_out('ada', 1)"])
+def test_a_provider_that_has_forgotten_its_keys_is_not_called_again(shop: Shop, pay: str) -> None:
+    shop.run("fill_cart('ada', 1)" if "check_out" in pay else "None")
+    assert shop.run(pay) == "paid"
+    sale = tenure.pool("concert").reservation("ada")
+    assert sale and shop.ledger.read_text() == f"1 {sale.effect_key}\n"
+
+    shop.forget_keys()
+
+    assert shop.run(pay) == "paid"
+    assert shop.paid_seats() == 1
+
+
+def test_a_refund_is_not_repeated_after_the_provider_has_forgotten_its_key(shop: Shop) -> None:
+    shop.run("fill_cart('ada', 4), check_out('ada', 4), refund('ada', 1, 'credit-1')")
+    assert shop.ledger.read_text().endswith("-1 credit-1\n")
+
+    shop.forget_keys()
+    shop.run("refund('ada', 1, 'credit-1')")
+
+    assert shop.paid_seats() == 3
+
+
+def test_payments_and_refunds_are_kept_as_long_as_their_sale(shop: Shop) -> None:
+    shop.run("buy('bob'), fill_cart('ada', 4), check_out('ada', 4), refund('ada', 1, 'credit-1')")
+
+    records = shop.server.client.read("idempotency", {"all_scopes": True})["records"]
+    kept = [int(record["remaining_ms"]) / 1000 for record in records]
+    assert len(kept) == 3
+    assert min(kept) >= min(sale.remaining for sale in tenure.pool("concert").sales().listed)
+
+
+@pytest.mark.parametrize("pay", ["buy('poor')", "check_out('poor', 1)"])
+def test_a_decline_is_stored_before_its_seat_returns(shop: Shop, pay: str) -> None:
+    shop.run("fill_cart('poor', 1)" if "check_out" in pay else "None")
+    kill = "lambda *_: os.kill(os.getpid(), 9)"
+    patch = f"[setattr(it, 'give_back', {kill}) for it in (tenure.Pool, tenure.Reservation)]"
+    assert shop.run(f"{patch}, {pay}") == "killed"
+
+    assert shop.run(pay) == "declined"
+
+    assert shop.ledger.read_text() == "0 declined\n"
+    assert tenure.pool("concert").available() == 200
 
 
 def test_the_line_of_the_readme_keeps_a_paid_seat_through_a_kill(shop: Shop) -> None:

@@ -16,18 +16,19 @@ const stock = client.pool("lamps");
 
 await client.worker("checkouts", async (job) => {
   const { order } = job.json();
-  const taken = await job.step("stock", { onUnknown: "retry" }, () => stock.take(order, { keyRetention: "90d" }));
+  const take = () => stock.take(order, { keyRetention: "90d" });
+  const taken = await job.step("stock", { onUnknown: "retry", retryFor: "90d" }, take);
   if (!taken) return "sold out";
 
   try {
     await job.step("charge", { onUnknown: "retry", failsWith: CardError }, (step) => pay(order, step.effectKey));
   } catch (error) {
     if (!(error instanceof FailedError)) throw error;
-    await job.step("restock", { onUnknown: "retry" }, () => stock.giveBack(order));
+    await job.step("restock", { onUnknown: "retry", retryFor: "7d" }, () => stock.giveBack(order));
     return "declined";
   }
 
-  await job.step("receipt", { onUnknown: "retry" }, async () => {
+  await job.step("receipt", { onUnknown: "retry", retryFor: "7d" }, async () => {
     await client.enqueue("mails", order, { key: `receipt-${order}` });
   });
   return "paid";

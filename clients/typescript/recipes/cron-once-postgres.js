@@ -15,7 +15,7 @@ const [client, database, day] = [new Client(), new pg.Pool(), new Date().toISOSt
 const write = `insert into report select $1, $2
   where case when tenure_fence('report', $3, issuer => $4) = $3 then tenure_once('report/' || $1) end`;
 const issuer = await client.issuer();
-await client.once({ sum: day }, { scope: "sum", wait: "2h", onUnknown: "retry" }, async (run) => {
+await client.once({ sum: day }, { scope: "sum", wait: "2h", onUnknown: "retry", retryFor: Infinity }, async (run) => {
   await database.query("select tenure_fence('report', $1, issuer => $2)", [run.token, issuer]);
   const { rows } = await database.query("select sum(cents) from sale");
   await database.query(write, [day, rows[0].sum, run.token, issuer]);

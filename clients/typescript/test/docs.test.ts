@@ -213,6 +213,18 @@ describe("the guides to locks and reservations", () => {
     assert.deepEqual(pay.calls.flat(), ["48", key, "48", key]);
   });
 
+  test("a repeat of a paid order does not call the provider, which may have forgotten its key", async (t) => {
+    const { names, client } = await setUp(t);
+    await client.pool("concert").create(1);
+    const pay = stub(() => "receipt");
+
+    const buy = () => run(reserve, { ...names, pay, order: "48" });
+
+    assert.deepEqual([await buy(), await buy()], ["paid", "paid"]);
+    const effectKey = await client.reserve("concert", { key: "48" }, (seat) => seat.effectKey);
+    assert.deepEqual(pay.calls, [["48", effectKey]]);
+  });
+
   test("a declined card gives its seat back, and a repeat reports the decline", async (t) => {
     const { names, client } = await setUp(t);
     await client.pool("concert").create(1);

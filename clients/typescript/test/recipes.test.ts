@@ -356,11 +356,12 @@ describe("recipes", { concurrency: true }, () => {
   test("last seat: a decline frees it, and after a kill during the payment, repeats pay nothing", async () => {
     await client.pool("concert").create(1);
     assert.equal(await start("last-seat", "survives", "declined").ended, 1);
-    const ann = start("last-seat", "pauses", "ann");
+    const ann = start("last-seat", "dies", "ann");
     await ann.says("paused");
     ann.kill("SIGKILL");
     await Promise.all([1, 2].map(() => start("last-seat", "survives", "ann").says("ann has the seat")));
-    assert.equal(charges("seat").length, 1);
+    const effectKey = await client.reserve("concert", { key: "ann" }, (seat) => seat.effectKey);
+    assert.deepEqual(charges("seat"), [`${effectKey} receipt for seat ann`]);
     assert.equal(await client.pool("concert").available(), 0);
   });
 
@@ -426,7 +427,7 @@ test("each program begins with a comment, and is short", () => {
     const program = text.replace(/^(\/\/.*\n)+\n/, "");
     assert.notEqual(program, text, `${file} does not say what it does`);
     if (file === "provider.js") continue;
-    const usualLimit = /async settle\(|failsWith/.test(program) ? 24 : 15;
+    const usualLimit = /async settle\(|failsWith/.test(program) ? 25 : 15;
     const limit = file === "leader-postgres.js" ? 28 : usualLimit;
     assert(program.trimEnd().split("\n").length <= limit, `${file} has more than ${limit} lines`);
   }

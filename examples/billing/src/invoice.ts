@@ -13,9 +13,11 @@ const ROUNDS = 3;
 export async function collectInvoice(job: Job): Promise<"paid" | "cancelled" | "unpaid"> {
   const invoice = job.json<Invoice>();
 
-  // Every step is safe to repeat, so a crash never leaves a decision to a person.
+  // Every step is safe to repeat: a call to a provider for 23 hours, and our database at any time.
   const step = <T>(name: string, work: (key: string) => Promise<T>) =>
     job.step(name, { onUnknown: "retry" }, ({ effectKey }) => work(effectKey));
+  const databaseStep = <T>(name: string, work: () => Promise<T>) =>
+    job.step(name, { onUnknown: "retry", retryFor: Infinity }, work);
 
   for (let round = 1; round <= ROUNDS; round++) {
     const payment = await step(`prepare-${round}`, (key) => preparePayment(invoice, round, key));
@@ -26,12 +28,12 @@ export async function collectInvoice(job: Job): Promise<"paid" | "cancelled" | "
     if (status !== "succeeded") status = await step(`close-${round}`, () => closePayment(payment));
 
     if (status === "succeeded") {
-      await step("book", () => book(invoice, payment));
+      await databaseStep("book", () => book(invoice, payment));
       await step("receipt", (key) => sendMail(invoice, "Your receipt", key));
       return "paid";
     }
 
-    const subscribed = await step(`subscribed-${round}`, () => isSubscribed(invoice.customer));
+    const subscribed = await databaseStep(`subscribed-${round}`, () => isSubscribed(invoice.customer));
     if (!subscribed) return "cancelled";
 
     if (round < ROUNDS) {
@@ -40,7 +42,7 @@ export async function collectInvoice(job: Job): Promise<"paid" | "cancelled" | "
     }
   }
 
-  await step("give-up", () => endSubscription(invoice.customer));
+  await databaseStep("give-up", () => endSubscription(invoice.customer));
   await step("goodbye", (key) => sendMail(invoice, "Your subscription has ended", key));
   return "unpaid";
 }

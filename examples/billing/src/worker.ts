@@ -25,7 +25,9 @@ export async function runWorker(signal: AbortSignal): Promise<void> {
 async function createInvoices(job: Job): Promise<string> {
   // A run that was started by hand has no tick.
   const date = job.scheduledAt ?? new Date();
-  const month = await job.step("month", { onUnknown: "retry" }, () => date.toISOString().slice(0, 7));
+  const month = await job.step("month", { onUnknown: "retry", retryFor: Infinity }, () =>
+    date.toISOString().slice(0, 7),
+  );
 
   for (const customer of await listSubscribers()) {
     const invoice: Invoice = { id: `${customer.id}-${month}`, customer: customer.id, cents: PRICE_CENTS };

@@ -1,6 +1,7 @@
 """The handlers: a nightly run, a payout for each seller, its cleanup, and mails."""
 
 import logging
+import math
 from datetime import timedelta
 
 import tenure
@@ -16,20 +17,23 @@ log = logging.getLogger(__name__)
 ASK = "ask"
 TRANSFER = "transfer"
 
+# How long a queue remembers the key of a job, by default.
+KEY_RETENTION = timedelta(days=7)
+
 
 def run_payouts(job):
     """Fans out to one job for each seller, and sends a report when all of them have ended."""
     day = timezone.localdate(job.scheduled_at)
     deadline = job.scheduled_at + timedelta(seconds=settings.REPORT_DEADLINE)
 
-    job.step("start", lambda _: ledger.start_payouts(day), on_unknown="retry")
+    job.step("start", lambda _: ledger.start_payouts(day), on_unknown="retry", retry_for=math.inf)
 
     totals = ledger.totals(day)
     if "open" in totals and timezone.now() < deadline:
         log.info("payouts of %s so far: %s", day, ledger.describe(totals))
         raise tenure.Snooze(delay=5)
 
-    job.step("report", lambda _: ledger.send_report(day), on_unknown="retry")
+    job.step("report", lambda _: ledger.send_report(day), on_unknown="retry", retry_for=math.inf)
     return totals
 
 
@@ -38,7 +42,7 @@ def pay_out(job):
     payout = Payout.objects.get(key=job.key)
 
     if payout.cents >= settings.LARGE_PAYOUT:
-        job.step(ASK, lambda _: ask_for_approval(payout), on_unknown="retry")
+        job.step(ASK, lambda _: ask_for_approval(payout), on_unknown="retry", retry_for=KEY_RETENTION)
         decision = job.wait("approval", timeout=settings.APPROVAL_TIMEOUT)
         if decision != "approved":
             raise tenure.Reject(f"the payout was {decision or 'not approved in time'}")
@@ -70,10 +74,10 @@ def clean_up(job):
     transfer = job.ended.outcome(TRANSFER, settle=settle_transfer)
 
     if transfer.is_done:
-        job.step("book", lambda _: ledger.book(payout, transfer.value), on_unknown="retry")
+        job.step("book", lambda _: ledger.book(payout, transfer.value), on_unknown="retry", retry_for=math.inf)
         result = "booked"
     else:
-        job.step("refund", lambda _: ledger.refund(payout), on_unknown="retry")
+        job.step("refund", lambda _: ledger.refund(payout), on_unknown="retry", retry_for=math.inf)
         result = "refunded"
 
     log.info("cleanup: %s is %s (%s)", job.key, result, job.ended.cause)

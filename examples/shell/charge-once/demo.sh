@@ -26,10 +26,11 @@ cat charges.log
 #> order 51
 #> order 52
 
-# If the provider has idempotency keys, a second attempt does no harm, so allow it.
-delay=600 tenure once order-53 --ttl 3s --on-unknown retry sh pay.sh &
+# If the provider has idempotency keys, a second attempt does no harm, so allow it. A payment that
+# fails may have charged the card, and exit code 124 reports that as an unknown outcome.
+delay=600 tenure once order-53 --ttl 3s --on-unknown retry sh -c 'sh pay.sh || exit 124' &
 until [ -s provider.log ]; do sleep 0.1; done; kill -9 $!
-tenure once order-53 --wait 1m --on-unknown retry --retry-failures sh pay.sh
+tenure once order-53 --wait 1m --on-unknown retry --retry-failures sh -c 'sh pay.sh || exit 124'
 echo "charges: $(wc -l < provider.log)"
 #> paid
 #> charges: 1

@@ -1,5 +1,4 @@
-# Simulates a provider that charges once for each idempotency key.
-read -r order
-charge="$order $TENURE_JOB_KEY"
+# Simulates a provider that charges once for each key, and would exit with 100 for a decline.
+charge="$TENURE_JOB_KEY $1"
 grep -qsx "$charge" provider.log || echo "$charge" >> provider.log
 sleep "${delay:-0}"

@@ -11,10 +11,10 @@ psql -qc "insert into report values ('careless', 0), ('guarded', 0)"
 # Machine 1 counts the sales and freezes: a file stops the script, and a signal stops `tenure`.
 # Another sale comes in, and machine 2 takes over.
 touch frozen-1
-machine=1 tenure once total=monday --ttl 3s --on-unknown retry sh total.sh &
+machine=1 tenure once total=monday --ttl 3s --on-unknown retry --retry-for forever sh total.sh &
 until grep -qs counts total.log; do sleep 0.1; done; kill -STOP $!
 psql -qc 'insert into sale values (50)'
-machine=2 tenure once total=monday --wait 1m --on-unknown retry sh total.sh
+machine=2 tenure once total=monday --wait 1m --on-unknown retry --retry-for forever sh total.sh
 psql -Atc 'select * from report order by name'
 #> careless|150
 #> guarded|150

@@ -5,10 +5,10 @@ source "$(dirname "$0")/../setup.sh"
 
 # Machine 1 dies. One of the other two replaces its report, and the third does nothing.
 report() {
-  tenure once report=monday --wait 1h --quiet --on-unknown retry sh report.sh
+  tenure once report=monday --wait 1h --quiet --on-unknown retry --retry-for forever sh report.sh
 }
 machine=1 delay=600 \
-  tenure once report=monday --ttl 3s --on-unknown retry sh report.sh &
+  tenure once report=monday --ttl 3s --on-unknown retry --retry-for forever sh report.sh &
 until ls | grep -q report-; do sleep 0.1; done; kill -9 $!
 machine=2 report &
 machine=3 report; wait $!

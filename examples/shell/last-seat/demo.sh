@@ -18,7 +18,7 @@ python3 sell.py
 
 # Ann dies after her payment. Bob does not get her seat, and her second try does not pay again.
 tenure pool create finale 1
-delay=600 sh buy.sh ann &
+delay=600 ttl=3s sh buy.sh ann &
 until grep -qs ann payments.log; do sleep 0.1; done; kill -9 %%
 sh buy.sh bob
 sh buy.sh ann

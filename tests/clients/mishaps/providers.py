@@ -35,6 +35,8 @@ class Provider(http.server.ThreadingHTTPServer):
         self.url, self.step = f"http://127.0.0.1:{self.server_port}", step
         self.kinds = recipe.all_steps() if isinstance(recipe, Job) else {None: KEYED if recipe.has_keys else UNKEYED}
         self.calls, self.effects, self.lock = [], [], threading.Lock()
+        # How many of the effects are so old that their keys are forgotten.
+        self.forgotten = 0
         self.first_status = concurrent.futures.Future()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -42,8 +44,11 @@ class Provider(http.server.ThreadingHTTPServer):
         if self.kinds.get(step) == DECLINED:
             return
         with self.lock:
-            if not (self.kinds.get(step) == KEYED and key and (step, key) in self.effects):
+            if not (self.kinds.get(step) == KEYED and key and (step, key) in self.effects[self.forgotten :]):
                 self.effects.append((step, key))
+
+    def forget_keys(self):
+        self.forgotten = len(self.effects)
 
     def counts(self):
         return collections.Counter(step for step, _ in self.effects)

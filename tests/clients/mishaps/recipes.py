@@ -76,6 +76,9 @@ class Recipe:
         # Holds, jobs, the gate and `tenure once` have limits of about a minute.
         self.long_wait = 70 if self.pool or self.queue or self.language == "shell" else 20
 
+    def relies_on_keys(self):
+        return self.has_keys
+
     def install(self, directory):
         """Puts the unchanged recipe beside our world, and returns the command that starts it."""
         directory.mkdir(parents=True)
@@ -150,6 +153,9 @@ class Job(Recipe):
     # The job that this one enqueues, for another worker.
     follow_up: Job | None = None
 
+    def relies_on_keys(self):
+        return KEYED in self.steps.values()
+
     def all_steps(self):
         return self.steps | (self.follow_up.steps if self.follow_up else {})
 
@@ -209,6 +215,11 @@ def checkout(language):
     yield with_stripe(declined, "stripe-declined")
 
 
+def charge_queue(name):
+    return Job(name, queue="charges", steps={"charge": KEYED})
+
+
+REPORT = {"has_keys": True, "without": ("next-day", "a report replaces an earlier one, however old that is")}
 OUTBOX = {"table": "tenure_outbox", "without": ("restart|restore", "only the relay calls Tenure")}
 RECIPES = [
     *checkout("python"),
@@ -217,8 +228,8 @@ RECIPES = [
     Recipe("python/charge_once", "ann", has_keys=True),
     Recipe("python/charge_settled", "ann"),
     Recipe("python/charge_web", path="orders/1/charge"),
-    Recipe("python/charge_queue", queue="charges", has_keys=True),
-    Recipe("python/cron_once", has_keys=True),
+    charge_queue("python/charge_queue"),
+    Recipe("python/cron_once", **REPORT),
     Recipe("python/cron_once_postgres", table="report"),
     Recipe("python/enqueue_on_commit", "ann", **OUTBOX),
     Recipe("python/last_seat", "ann", pool="finale", has_keys=True),
@@ -232,8 +243,8 @@ RECIPES = [
     mail("python", uses_libraries=True),
     Recipe("typescript/charge-once", path="charges"),
     Recipe("typescript/charge-order", "ann"),
-    Recipe("typescript/charge-queue", queue="charges", has_keys=True),
-    Recipe("typescript/cron-once", has_keys=True),
+    charge_queue("typescript/charge-queue"),
+    Recipe("typescript/cron-once", **REPORT),
     Recipe("typescript/cron-once-postgres", table="report"),
     Recipe("typescript/enqueue-on-commit", "ann", **OUTBOX),
     Recipe("typescript/last-seat", "ann", pool="concert", has_keys=True),
@@ -242,8 +253,8 @@ RECIPES = [
     mail("typescript", uses_libraries=True),
     Recipe("go/charge-once", "ann"),
     Recipe("go/charge-once-http", "127.0.0.1:$PORT", path="orders/1"),
-    Recipe("go/charge-queue", queue="charges", has_keys=True),
-    Recipe("go/cron-once", "monday", has_keys=True),
+    charge_queue("go/charge-queue"),
+    Recipe("go/cron-once", "monday", **REPORT),
     Recipe("go/cron-once-postgres", "monday", table="report"),
     Recipe("go/last-seat", "ann", pool="concert", has_keys=True),
     Recipe("go/outbox-postgres", "ann", **OUTBOX),
@@ -258,9 +269,9 @@ RECIPES = [
     Recipe("shell/charge-once:keys", "tenure once order-53 --wait ...", has_keys=True, script="pay.sh"),
     Recipe("shell/charge-once-http", "tenure gate ...:8080", path="effect"),
     Recipe(
-        "shell/charge-queue", "tenure queue work charges sh pay.sh", has_keys=True, queue="charges", script="pay.sh"
+        "shell/charge-queue", "tenure queue work charges sh collect.sh", has_keys=True, queue="charges", script="pay.sh"
     ),
-    Recipe("shell/cron-once", 'tenure once "report=...', has_keys=True, script="report.sh"),
+    Recipe("shell/cron-once", 'tenure once "report=...', script="report.sh", **REPORT),
     Recipe("shell/last-seat", "sh buy.sh ann", pool="finale", has_keys=True, script="pay.sh"),
     Recipe("shell/welcome-once", "tenure queue work customers sh welcome.sh", queue="customers", table="credit"),
     Recipe("shell/worker-pool", "tenure queue work news sh send.sh", queue="news", script="mail.sh"),

@@ -14,6 +14,8 @@
 #   sigterm          SIGTERM, then the call succeeds; the result must be stored before the exit
 #   restart          the server is down for a long wait, and `slow` follows
 #   restore          after the work, a backup from before it is restored
+#   next-day         the call succeeds, but a day later, the provider has forgotten its keys
+#   next-day-unknown the same, after an error or a kill that has left the outcome unknown
 #
 # When all leases have ended, the request is repeated. The allowed outcomes are:
 #
@@ -22,12 +24,13 @@
 # - an unknown outcome that is reported as such, with at most one effect;
 # - two effects, only after a restore and at a provider without keys.
 #
-# After a repeat, a slow provider or a restore, a request must also succeed.
+# After a repeat, a slow provider, a restore or `next-day`, a request must also succeed.
 #
 # A job with steps meets the mishaps at each step that calls the provider. Its worker is also killed
 # before each call to Tenure, as in `STEP-kill-at-complete`. The job must always finish, with each
-# effect once. Only a step without keys may repeat after a restore, or wait for a decision. The
-# driver then checks the provider, and runs `tenure job reconcile`.
+# effect once. Only a step without keys may repeat after a restore, or wait for a decision, unless
+# the provider has forgotten its keys. The driver then checks the provider, and runs
+# `tenure job reconcile`.
 
 import argparse
 import collections
@@ -66,21 +69,43 @@ LIMIT = 240
 REPORTS_UNKNOWN = re.compile(r"needs.?reconcile|may have done|may already be done", re.I)
 # Cells that wait for no lease.
 SAMPLE = [
-    "python/charge_queue/restore",
+    "python/charge_queue/charge-restore",
     "python/charge_web/error-after",
     "python/checkout:stripe-declined/charge-refusal",
     "python/worker_pool/mail-error-after",
     "typescript/charge-order/repeat-at-once",
-    "typescript/last-seat/repeat-later",
+    "typescript/last-seat/next-day",
     "typescript/worker-pool:smtp/mail-sigterm",
-    "go/last-seat/kill-after",
-    "shell/last-seat/kill-before",
+    "go/last-seat/next-day-unknown",
+    "shell/last-seat/next-day-unknown",
     "shell/worker-pool/error-after",
 ]
 # Where a mishap strikes in a job with steps: at a step's provider, or at a call to Tenure.
 Target = collections.namedtuple("Target", "step call", defaults=[None, None])
 # Starting is the only part of a cell that keeps a processor busy.
 starting = threading.Semaphore(4)
+
+
+class ShiftedMember(Member):
+    """A member whose time of day can be moved while it is down."""
+
+    hours_ahead = 0
+
+    def command(self):
+        if not self.hours_ahead:
+            return super().command()
+        [library] = pathlib.Path("/usr/lib").glob("*/faketime/libfaketime.so.1")
+        clock = [f"LD_PRELOAD={library}", f"FAKETIME=+{self.hours_ahead}h", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
+        return ["env", *clock, *super().command()]
+
+    def restart_later(self, hours):
+        self.kill()
+        self.hours_ahead += hours
+        self.start()
+
+        # libfaketime would leave these files behind when the member is killed.
+        for name in "faketime_shm_", "sem.faketime_sem_":
+            pathlib.Path(f"/dev/shm/{name}{self.process.pid}").unlink(missing_ok=True)
 
 
 class Proxy(socketserver.ThreadingTCPServer):
@@ -140,7 +165,7 @@ class Cell(contextlib.ExitStack):
 
     def start(self, files):
         recipe, self.port = self.recipe, reserve_port()
-        self.member = Member(stable=True)
+        self.member = ShiftedMember(stable=True)
         self.callback(self.member.close)
         self.member.start()
         self.directory = shutil.copytree(files, pathlib.Path(self.member.directory, "work"), symlinks=True)
@@ -295,6 +320,10 @@ class Cell(contextlib.ExitStack):
             repeat = self.request()
             self.wait(lambda: repeat.poll() is not None or self.has_waiter(), "the repeat to end or wait")
 
+    def let_a_day_pass(self):
+        self.member.restart_later(hours=25)
+        self.provider.forget_keys()
+
     def has_waiter(self):
         waits = re.search(r"^tenure_(waiters|idempotency_begins.*in_flight..) [1-9]", self.member.read("metrics"), re.M)
         return waits or self.backends("wait_event_type = 'Lock'")
@@ -349,7 +378,7 @@ class Cell(contextlib.ExitStack):
         if self.has_succeeded():
             assert effects, "a success without an effect"
             return "one effect"
-        assert mishap not in (repeat_at_once, repeat_later, slow, restore), "no success, although nothing failed"
+        assert mishap not in (repeat_at_once, repeat_later, slow, restore, next_day), "nothing failed, but no success"
         if REPORTS_UNKNOWN.search(self.output() + str(self.failing_jobs)):
             return "unknown, and reported"
         assert not self.records("needs-reconcile"), "an unknown outcome that is not reported as such"
@@ -391,7 +420,8 @@ class JobCell(Cell):
             return
         for step in job["steps"]:
             if step["state"] == "needs-reconcile":
-                assert self.recipe.steps.get(step["name"]) == UNKEYED, f"`{step['name']}` is safe to retry, but asks"
+                may_ask = self.recipe.steps.get(step["name"]) == UNKEYED or self.provider.forgotten
+                assert may_ask, f"`{step['name']}` is safe to retry, but asks"
                 decision = "complete --body receipt" if self.provider.counts()[step["name"]] else "release"
                 # This fails if the step's `settle` decides first.
                 self.exit_code(self.spawn(f"tenure job reconcile --step {step['name']} {job['id']} {decision}"))
@@ -526,6 +556,29 @@ def restore(cell):
     cell.request()
 
 
+def next_day(cell):
+    if cell.target.call:  # A job is only delivered again if its acknowledgement is lost.
+        cell.kill(cell.victim())
+    else:
+        repeat_later(cell)
+        cell.requests.clear()
+    cell.let_a_day_pass()
+    if cell.target.call:
+        cell.start_service()
+
+
+def next_day_unknown(cell):
+    if cell.recipe.queue:  # After an error, a worker would retry on the same day.
+        cell.take_effect()
+        cell.kill(cell.victim())
+        cell.respond(200)
+    else:
+        error_after(cell)
+        cell.settle()
+    cell.let_a_day_pass()
+    cell.start_service()
+
+
 def repeat_at_once(cell):
     cell.overlap()
     cell.succeed()
@@ -539,15 +592,20 @@ def repeat_later(cell):
 
 # The longest come first.
 MISHAPS = restart, hang, slow, kill_before, kill_after, kill_at_call, sigterm, refusal, error_after, restore
-MISHAPS += repeat_at_once, repeat_later
+MISHAPS += next_day_unknown, next_day, repeat_at_once, repeat_later
 
 
 def targets(recipe, mishap):
     """Yields the label and the target of each cell."""
     label = mishap.__name__.replace("_", "-")
+    if mishap in (next_day, next_day_unknown) and not recipe.relies_on_keys():
+        return
+
     if not isinstance(recipe, Job):
         if mishap is not kill_at_call:
             yield label, Target()
+    elif mishap is next_day:
+        yield label, Target(call="queues:ack")
     elif mishap is kill_at_call:
         for step, kind in recipe.steps.items():
             for call in "begin", "fail" if kind == DECLINED else "complete":

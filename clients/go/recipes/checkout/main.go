@@ -22,7 +22,11 @@ import (
 	"tenure/recipes/world"
 )
 
-const keep = tenure.KeyRetention(90 * 24 * time.Hour) // long enough for refunds
+// Each step is safe to retry while the pool, the provider or the queue remembers its key.
+const (
+	week         = 7 * 24 * time.Hour
+	refundPeriod = 90 * 24 * time.Hour
+)
 
 type shop struct{ client *tenure.Client }
 
@@ -34,8 +38,8 @@ func (s shop) checkout(ctx context.Context, job *tenure.Job) (string, error) {
 	order, stock := cart.Order, s.client.Pool("lamps")
 
 	taken, err := tenure.Step(ctx, job, "stock", func(ctx context.Context, _ tenure.Attempt) (bool, error) {
-		return stock.Take(ctx, order, 1, keep)
-	}, tenure.Retry)
+		return stock.Take(ctx, order, 1, tenure.KeyRetention(refundPeriod))
+	}, tenure.Retry, tenure.RetryFor(refundPeriod))
 	if err != nil {
 		return "", err
 	}
@@ -50,7 +54,7 @@ func (s shop) checkout(ctx context.Context, job *tenure.Job) (string, error) {
 	if _, declined := errors.AsType[*tenure.FailedError](err); declined {
 		_, err = tenure.Step(ctx, job, "restock", func(ctx context.Context, _ tenure.Attempt) (struct{}, error) {
 			return struct{}{}, stock.GiveBack(ctx, order, 1)
-		}, tenure.Retry)
+		}, tenure.Retry, tenure.RetryFor(week))
 		return "declined", err
 	}
 	if err != nil {
@@ -60,7 +64,7 @@ func (s shop) checkout(ctx context.Context, job *tenure.Job) (string, error) {
 	_, err = tenure.Step(ctx, job, "receipt", func(ctx context.Context, _ tenure.Attempt) (struct{}, error) {
 		_, err := s.client.Enqueue(ctx, "mails", []byte(order), tenure.IdempotencyKey("receipt-"+order))
 		return struct{}{}, err
-	}, tenure.Retry)
+	}, tenure.Retry, tenure.RetryFor(week))
 	return "paid", err
 }
 

@@ -40,7 +40,8 @@ func main() {
 			day, world.Sales(), attempt.Token, issuer)
 		return "", errors.Join(early, late)
 	}
-	_, err = client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Scope("total"), tenure.Retry, tenure.Forever)
+	_, err = client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Scope("total"),
+		tenure.Retry, tenure.RetryForever, tenure.Forever)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -25,7 +25,7 @@ func main() {
 		return "", world.Report(attempt.EffectKey, os.Args[1])
 	}
 	_, err = client.Once(context.Background(), tenure.Effect{"report": os.Args[1]}, report, tenure.Scope("report"),
-		tenure.Retry, tenure.Wait(2*time.Hour))
+		tenure.Retry, tenure.RetryForever, tenure.Wait(2*time.Hour))
 	if err != nil {
 		log.Fatal(err)
 	}
