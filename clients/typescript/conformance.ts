@@ -353,12 +353,13 @@ function write({ key, value, how, unfenced, namespace, other_client }: Args): Pr
 function change({ name, how, key, keys, merge_key, unfenced }: Args): Promise<unknown> {
   const options = unfenced ? { fence: false } : {};
   const newJob = (key: string) => ({ payload: "", ...(key && { key }) });
+  const throwCause = (error: Error) => Promise.reject(error.cause);
 
   if (how === "add") return client.counter(name).add(1, options);
   if (how === "set") return client.counter(name).set(10, options);
   if (how === "next") return client.next(name, options);
   if (how === "enqueue") return client.enqueue(name, "", { ...options, ...keyed(key), mergeKey: merge_key });
-  if (how === "enqueue_many") return client.enqueueMany(name, keys.map(newJob), options);
+  if (how === "enqueue_many") return client.enqueueMany(name, keys.map(newJob), options).catch(throwCause);
   return client.reserve(name, { ...options, ...keyed(key), ttl: "600s", renew: false });
 }
 

@@ -3,10 +3,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { AttemptEndedError, Client, EnqueueManyError, LimitError, type NewJob } from "tenure-client";
+import { AttemptEndedError, Client, EnqueueManyError, LimitError, LostError, type NewJob } from "tenure-client";
 
 import "./logs.js";
-import { LONG, LONG_MS } from "./patience.js";
+import { LONG, LONG_MS, skip } from "./patience.js";
 import { serve, soon, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
@@ -117,6 +117,26 @@ test("only the piece without a response is unknown", async () => {
 
   assert.equal(error.cause, stop.signal.reason);
   await stopped(enqueue(), { "not-enqueued": 250 });
+});
+
+test("a piece that the fence refuses is not enqueued", async () => {
+  const jobs = [...keyedJobs(100), { payload: "" }];
+  const causes: unknown[] = [];
+  const enqueue = async () =>
+    causes.push((await stopped(client.enqueueMany("fenced", jobs), { "not-enqueued": 101 })).cause);
+
+  const block = client.lock("fenced", { ttl: LONG }, async ({ name, token }) => {
+    await client.change("locks:force-release", { name, expected_token: token, reason: "test" });
+    await enqueue();
+    skip(LONG_MS);
+    await enqueue();
+  });
+
+  await assert.rejects(block, LostError);
+  assert.deepEqual(
+    causes.map((cause) => (cause as Error).name),
+    ["FencedError", "LostError"],
+  );
 });
 
 test("a piece whose response is lost is added once", async () => {

@@ -11,6 +11,7 @@ import { LONG, LONG_MS, skip } from "./patience.js";
 import { serve, soon, TestProxy, until } from "./server.js";
 
 const { client, address } = await serve();
+await client.pool("seats").create(1000);
 
 const revoke = ({ name, token }: LockGuard) =>
   client.change("locks:force-release", { name, expected_token: token, reason: "test" });
@@ -19,6 +20,11 @@ const eachWrite = (key: string, options: WriteOptions = {}) => [
   () => client.update(key, () => "update", options),
   () => client.transaction({ then: [{ put: { key, value: "transaction" } }] }, options),
   () => client.delete(key, options),
+  () => client.counter(key).add(1, options),
+  () => client.counter(key).set(1, options),
+  () => client.next(key, options),
+  () => client.enqueue(key, "", options),
+  () => client.reserve("seats", { ...options, ttl: LONG, wait: LONG }, () => {}),
 ];
 
 /** Runs work under a lock that only the server knows to be lost. */

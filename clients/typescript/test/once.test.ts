@@ -11,7 +11,7 @@ import { inspect } from "node:util";
 import { Client, FailedError, InvalidError, NeedsReconcileError, NotRetainedError } from "tenure-client";
 import type { UnknownAttempt } from "tenure-client";
 
-import { nowhere, serve, serveRestored } from "./server.js";
+import { nowhere, serve, serveRestored, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 const twice = () => assert.fail("the work runs twice");
@@ -242,4 +242,29 @@ test("options that would be ignored are refused", async () => {
     assert.throws(() => client.idempotent({ service: "shop", caller: () => "ann", ...options }), InvalidError);
   }
   assert.throws(() => client.idempotent({ service: "shop", profile: "webhook", settle }), InvalidError);
+});
+
+test("a retry period is sent only if it is set", async () => {
+  const proxy = await TestProxy.to(address);
+  const own = new Client({ endpoints: proxy.address });
+
+  for (const [at, retryFor] of [undefined, "90s", Infinity].entries()) {
+    await own.once({ period: at }, { scope: "", onUnknown: "retry", retryFor }, () => {});
+  }
+
+  assert.equal(proxy.count("retry_for_ms"), 2);
+  assert.equal(proxy.count('"retry_for_ms":90000'), 1);
+  assert.equal(proxy.count('"retry_for_ms":3155760000000'), 1);
+});
+
+test("a wrong retry period is refused before any call", async () => {
+  const offline = new Client({ endpoints: nowhere });
+  const refusal = { name: "InvalidError", message: /^retryFor: / };
+  const periods = ["999ms", "6000w", 60].map((retryFor) => ({ onUnknown: "retry" as const, retryFor }));
+
+  for (const options of [{ retryFor: "1h" }, ...periods]) {
+    await assert.rejects(offline.once("order-1", { scope: "", ...options }, twice), refusal);
+    assert.throws(() => offline.idempotent({ service: "shop", caller: () => "ann", ...options }), refusal);
+  }
+  offline.idempotent({ service: "shop", profile: "webhook", retryFor: "1h" });
 });

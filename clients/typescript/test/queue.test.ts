@@ -522,7 +522,10 @@ test("long work keeps its attempt, which is lost once another one may begin", as
   const long = new Client({ endpoints: proxy.address }).once("long=1", { scope: "", ttl: LONG }, async (attempt) => {
     await proxy.outlast("idempotency:heartbeat");
     attempt.check();
-    await client.change("idempotency:delete", { key: "long=1", reason: "test" });
+    const release = { key: "long=1", attempt: attempt.token, retryable: true };
+    await client.change("txn:run", {
+      then: [{ idempotency_fail: release }, { idempotency_delete: { key: "long=1" } }],
+    });
     skip(RENEWAL_MS);
     await sleep(SOON_MS, undefined, { signal: attempt.signal });
   });
