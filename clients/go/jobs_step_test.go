@@ -226,8 +226,8 @@ func TestAStepWhoseRecordIsGoneHasNoOutcome(t *testing.T) {
 	client := connect(t)
 	for _, workErr := range []error{nil, Reject(errDeclined)} {
 		added := startJob(t, client, func(ctx context.Context, job *Job) error {
-			Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
-				client.Change(ctx, "idempotency:delete", Fields{"scope": job.stepScope, "key": "charge@" + job.EffectKey}, nil)
+			Step(ctx, job, "charge", func(ctx context.Context, a Attempt) (string, error) {
+				removeRecord(ctx, client, Fields{"scope": job.stepScope, "key": "charge@" + job.EffectKey, "attempt": a.Token})
 				return "paid", workErr
 			})
 			return nil

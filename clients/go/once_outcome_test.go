@@ -173,11 +173,17 @@ func TestAHandlerThatPanicsWithTheMarkerFreesItsKey(t *testing.T) {
 	}
 }
 
+// removeRecord removes the record of a running attempt, as a restore may.
+func removeRecord(ctx context.Context, client *Client, attempt Fields) error {
+	release := Fields{"idempotency_fail": attempt.with(Fields{"retryable": true})}
+	return client.Change(ctx, "txn:run", Fields{"then": []Fields{release, {"idempotency_delete": attempt}}}, nil)
+}
+
 func TestAHandlerOutlivesItsRecord(t *testing.T) {
 	t.Parallel()
 	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
 		a := r.Context().Value(runContextKey{}).(*keyedRun).attempt
-		check(t, a.client.Change(t.Context(), "idempotency:delete", a.ref, nil))
+		check(t, removeRecord(t.Context(), a.client, a.ref))
 		deleted := bootTime()
 		eventually(t, "a heartbeat has found no record", func() bool {
 			sent, _ := a.lease.period()

@@ -57,6 +57,49 @@ func TestARefusedWriteNamesItsLockAndTheOptOut(t *testing.T) {
 	}
 }
 
+func TestCountersAndKeylessJobsAndHoldsAreFenced(t *testing.T) {
+	t.Parallel()
+	for want, lose := range map[error]func(*Lock){
+		ErrFenced: func(lock *Lock) { forceRelease(t, connect(t), lock) },
+		ErrLost:   func(lock *Lock) { loseByClock(lock.session) },
+	} {
+		client, name := connect(t), unique()
+		check(t, client.Pool(name).Create(t.Context(), 1))
+		lock, ctx := lockAndContext(t, t.Context(), connect(t))
+
+		lose(lock)
+
+		_, manyErr := client.EnqueueMany(ctx, name, append(keyedJobs(100), NewJob{}))
+		wantsOutcomes(t, manyErr, 0, 0, 101)
+		for _, err := range []error{
+			manyErr,
+			errorOf(client.Counter(name).Add(ctx, 1, Max(5))),
+			client.Counter(name).Set(ctx, 1),
+			errorOf(client.Next(ctx, name, 1)),
+			errorOf(client.Enqueue(ctx, name, nil)),
+			errorOf(client.Reserve(ctx, name, 1, Wait(time.Hour))),
+		} {
+			wants(t, err, want)
+			if !strings.Contains(err.Error(), "tenure.Unfenced()") {
+				t.Fatal(err)
+			}
+		}
+	}
+}
+
+func TestUnfencedIsRefusedWhereItWouldHaveNoEffect(t *testing.T) {
+	t.Parallel()
+	client, ctx, name := connect(t), t.Context(), unique()
+
+	for _, err := range []error{
+		errorOf(client.EnqueueMany(ctx, name, []NewJob{{Options: []JobOption{Unfenced()}}})),
+		errorOf(client.Transaction().Then(OpEnqueue(name, nil, Unfenced())).Commit(ctx)),
+		client.Schedule(name).Put(ctx, "@daily", name, nil, Unfenced()),
+	} {
+		wants(t, err, ErrInvalid)
+	}
+}
+
 func TestUnfencedKeepsTheLocksThatACallNames(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
@@ -163,7 +206,7 @@ func TestAHandlerDoesNotInheritTheLocksOfItsWorker(t *testing.T) {
 	client, queue := connect(t), unique()
 	lock, ctx := lockAndContext(t, t.Context(), client)
 	forceRelease(t, client, lock)
-	check(t, errorOf(client.Enqueue(ctx, queue, nil)))
+	check(t, errorOf(client.Enqueue(t.Context(), queue, nil)))
 	ctx, stop := context.WithCancel(ctx)
 	written := errors.New("the handler has not run")
 

@@ -341,3 +341,14 @@ func TestAWebhookRunsUntilItGetsA2xx(t *testing.T) {
 	defer func() { wants(t, recover().(error), ErrInvalid) }()
 	client.Idempotent(nil, Service("shop"), Ask, Webhook())
 }
+
+func TestAWrongRetryPeriodIsRefusedBeforeAnyCall(t *testing.T) {
+	t.Parallel()
+	for period, policy := range map[RetryFor]OnUnknown{0: Retry, 60: Retry, RetryForever + 1: Retry, RetryForever: Ask} {
+		_, err := unreachableClient(t).Once(t.Context(), "order-1", returning(""), Scope(""), policy, period)
+		wants(t, err, ErrInvalid)
+		wants(t, errorOf(middlewareOptions([]IdempotentOption{Service("shop"), policy, period})), ErrInvalid)
+	}
+
+	check(t, errorOf(middlewareOptions([]IdempotentOption{Service("shop"), RetryForever, Webhook()})))
+}
