@@ -302,7 +302,7 @@ export class Client {
    * jobs first, and then sends them in order, in pieces of up to 100.
    *
    * The call is not atomic. If a piece fails, it stops and throws an `EnqueueManyError`. Give each
-   * job a `key`, so that you can repeat the whole call. Otherwise each piece is fenced like a `put`.
+   * job a `key`, so that you can repeat the whole call. Otherwise it is fenced like a `put`.
    */
   async enqueueMany(queue: string, jobs: readonly NewJob[], ...rest: [options?: WriteOptions]): Promise<EnqueuedJob[]> {
     return enqueueMany(this.#calls, queue, jobs, optionsOf("enqueueMany", rest, WRITE_OPTIONS));
