@@ -289,7 +289,7 @@ function jobActions(jobs, selection, queue, selected) {
         message: (_, ids) => ({ queue: name, ids, require_read: true }),
         shell: () => command("queue redrive", ["--require-read"], [name, ...ids]),
         past: "retried",
-        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, was overtaken, or a newer job has its key`,
+        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, was overtaken, has an expired once, or a newer job has its key`,
       }),
     (!ENDED.includes(selected) ||
       (selected === "dead" && jobs.some((job) => needsCleanup(job) || neverExpires(job)))) &&
@@ -311,7 +311,7 @@ function jobActions(jobs, selection, queue, selected) {
     !["leased", "done", "cancelled"].includes(selected) &&
       act("Delete", {
         harmful: true,
-        description: `This cannot be undone. ${ifCleanups("Jobs that need a cleanup must be cancelled instead. ")}Jobs added in the meantime are kept.`,
+        description: `This cannot be undone. Jobs that ${ifCleanups("need a cleanup or ")}have had an effect must be cancelled instead. Jobs added in the meantime are kept.`,
         fields: { confirm: { label: "Queue name", hint: name } },
         call: "queues:purge",
         byIds: true,

@@ -145,6 +145,9 @@ export function drawRecords(found, route) {
   ];
 }
 
+/** An unknown outcome needs a decision first, or its retry would get a new effect key. */
+const canForget = (record) => record.state !== "running" && !UNKNOWN.includes(record.state);
+
 /** Forgetting a record allows a second charge, so the user must first select keys. */
 function recordActions(records, selection, isFiltered) {
   const countLabel = plural(records.length, "record");
@@ -152,6 +155,7 @@ function recordActions(records, selection, isFiltered) {
   return [
     exportButton(countLabel, records, "idempotency:get", id, "its result", selection),
     isFiltered &&
+      records.every(canForget) &&
       bulkButton(`Forget ${countLabel}`, records, {
         ...selection,
         title: `Forget ${countLabel}?`,
@@ -209,11 +213,13 @@ export const once = {
         ? h(
             "p",
             {},
-            record.on_unknown === "RETRY" && !record.step && "No retry has come. ",
+            record.retry_over
+              ? "It is too late to repeat it safely. "
+              : record.on_unknown === "RETRY" && !record.step && "No retry has come. ",
             "The outcome is unknown. Find out whether the work was done, and decide:",
           )
         : null,
-      decisions(record, { mayForget: true, needsRetry }),
+      decisions(record, { mayForget: canForget(record), needsRetry }),
 
       facts([
         [UNKNOWN.includes(record.state) ? "Unknown because" : "Earlier outcome unknown", unknownReason(record)],

@@ -1,6 +1,6 @@
 //! Test suites for this repository's clients and its web page.
 
-use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON};
+use crate::needs::{CHROMIUM, CURL, FAKETIME, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON};
 use crate::run::{Result, Runner, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
@@ -64,7 +64,7 @@ pub(crate) const TYPESCRIPT_CLIENT: Suite =
 
 /// Runs every recipe under every mishap. `--sample` runs a few, and does not wait for leases.
 pub(crate) const MISHAPS: Suite =
-    suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
+    suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL, FAKETIME], "", |t, args| {
         build_typescript(t)?;
         with_member(t, "")?.run(
             &(tools::own_python(t)? + "/bin/python"),

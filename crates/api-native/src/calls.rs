@@ -18,8 +18,8 @@ use crate::errors::{self, CallKind};
 use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use crate::{
     ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit,
-    check_rate_limit, header_of, into_status, invalid_field, jobs, mount_planned, namespace,
-    records, registry, request_id, schedules, to_error,
+    check_rate_limit, header_of, into_status, invalid_field, jobs, kv, mount_planned, namespace,
+    pools, records, registry, request_id, schedules, to_error,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -54,9 +54,15 @@ pub(crate) fn plan(
 ) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &envelope.namespace)?;
     let mut request = request_id(envelope.request.as_ref(), caller)?;
+    let requires = kv::requires(&call.take_required_locks())?;
     call.prepare().map_err(to_error)?;
     if let Call::ScheduleRun(run @ v1::ScheduleRunRequest { at_unix_ms: Some(_), .. }) = call {
         return Ok(schedules::plan_tick(context, namespace, request, run));
+    }
+    if let Call::PoolReturn(it) = &call
+        && it.key.is_empty()
+    {
+        return Ok(pools::plan_keyless_return(context, namespace, request, it.clone()));
     }
 
     // A waiting call is identified by its request id. If the client sent none, let the call adapt
@@ -71,7 +77,7 @@ pub(crate) fn plan(
     }
 
     let (op, pending_state) = op(context, caller.address, namespace, call, request.as_ref())?;
-    let txn = Txn { namespace, request, ..Txn::of(op) };
+    let txn = Txn { namespace, request, requires, ..Txn::of(op) };
     access::plan(context, txn, ResponseEncoder::Change(pending_state))
 }
 

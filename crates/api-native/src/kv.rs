@@ -174,14 +174,19 @@ pub(crate) fn requirements(
     expect: Option<&v1::Expect>,
     locks: &[v1::RequireLock],
 ) -> Result<Vec<Condition>, ApiError> {
+    let expected = expected(expect)?.map(|fact| Condition::KeyIs(expectations(key, fact)));
+    Ok(held_locks(locks)?.into_iter().chain(expected).collect())
+}
+
+/// The conditions for the locks that an operation of a transaction requires.
+pub(crate) fn held_locks(locks: &[v1::RequireLock]) -> Result<Vec<Condition>, ApiError> {
     let held = |RequireLock { name, token, session }| {
         Condition::LockHeld(HeldLock { name, token, session })
     };
-    let expected = expected(expect)?.map(|fact| Condition::KeyIs(expectations(key, fact)));
-    Ok(requires(locks)?.into_iter().map(held).chain(expected).collect())
+    Ok(requires(locks)?.into_iter().map(held).collect())
 }
 
-fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, ApiError> {
+pub(crate) fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, ApiError> {
     let one = |lock: &v1::RequireLock| {
         if lock.name.is_empty() {
             return Err(invalid_field("require_locks.name", "the name of a lock is empty"));

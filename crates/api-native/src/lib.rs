@@ -17,6 +17,7 @@ mod jobs;
 pub(crate) mod kv;
 pub mod members;
 pub(crate) mod pipeline;
+mod pools;
 mod record_store;
 mod records;
 mod registry;

@@ -67,14 +67,18 @@ async fn follow(
     let request =
         v1::SnapshotFollowRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
     let backup = Arc::<str>::from(request.backup);
+    let cluster_version = u16::try_from(request.cluster_version).unwrap_or(u16::MAX);
     let mut next = request.index;
 
     // After a linearizable read, this member has applied every committed entry. So a higher index
     // cannot come from this cluster's log.
-    let read = |view: &View<'_>| {
-        (view.member.status(), view.machine.is_waiting_copy(), view.member.has_registered_start())
+    let read = move |view: &View<'_>| {
+        let member = view.member;
+        let is_waiting_copy = view.machine.is_waiting_copy();
+        let older_backup = member.note_backup(cluster_version);
+        (member.status(), is_waiting_copy, member.has_registered_start(), older_backup)
     };
-    let (newest, is_waiting_copy, has_registered_start) =
+    let (newest, is_waiting_copy, has_registered_start, _older_backup) =
         query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;
     // A copy of a cluster that still waits for its members may yet be discarded, and its backup
     // chain would compete with that of the real cluster.

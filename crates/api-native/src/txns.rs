@@ -137,10 +137,10 @@ impl Planner<'_> {
             self.count += 1;
             let wire_op =
                 wire_op.op.as_ref().ok_or_else(|| invalid_field("op", "the operation is empty"))?;
-            let (op, step) = self.op(wire_op, depth)?;
+            let (mut op, step) = self.op(wire_op, depth)?;
 
-            // The conditions of a put or delete become separate operations that run just before it.
-            let required = match (wire_op, &op) {
+            // The conditions of an operation become separate operations that run just before it.
+            let required = match (wire_op, &mut op) {
                 (WireOp::Put(request), Op::Put(put)) => {
                     kv::requirements(&put.key, request.expect.as_ref(), &request.require_locks)?
                 }
@@ -149,6 +149,7 @@ impl Planner<'_> {
                     request.expect.as_ref(),
                     &request.require_locks,
                 )?,
+                (_, Op::Call(logged)) => kv::held_locks(&logged.call.take_required_locks())?,
                 _ => Vec::new(),
             };
             for condition in required {

@@ -29,8 +29,12 @@ pub(crate) fn describe(status: &Status, cluster_version: u16) -> String {
     let is_mixed = releases.next().is_some_and(|first| releases.any(|other| other != first));
     let states_differ =
         status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
+    let has_older_backup = started(status).any(|peer| peer.has_older_backup);
     match supported(status) {
         _ if cluster_version == 0 || states_differ => String::new(),
+        Some((by_all, _)) if by_all > cluster_version && has_older_backup => {
+            "in progress; a backup process still runs the previous release".to_owned()
+        }
         Some((by_all, _)) if by_all > cluster_version => format!(
             "not finished, so every member can still go back to the previous release. `tenure \
              upgrade finish` turns on cluster version {by_all}, and ends that"
@@ -61,12 +65,20 @@ fn target(status: &Status, cluster_version: u16) -> Result<u16, String> {
             "the upgrade cannot finish while members are down or behind: start or remove {down}"
         ));
     }
-    match names(&|peer| peer.record.cluster_version < by_any) {
-        Some(old) => Err(format!(
+    if let Some(old) = names(&|peer| peer.record.cluster_version < by_any) {
+        return Err(format!(
             "the upgrade cannot finish while members run an older release: upgrade {old}"
-        )),
-        None => Ok(by_all),
+        ));
     }
+
+    // Such a process could not verify what it stores from now on.
+    if let Some(followed) = names(&|peer| peer.has_older_backup) {
+        return Err(format!(
+            "the upgrade cannot finish while a backup process runs an older release: restart the \
+             `tenure backup run` that is connected to {followed} with the new one"
+        ));
+    }
+    Ok(by_all)
 }
 
 pub(crate) async fn finish(

@@ -217,6 +217,10 @@ pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificat
 fn hint_for(error: &Error) -> Option<String> {
     const UNKNOWN: &str = "the change may have happened: check before you try again";
 
+    if let Some(hint) = error.problem().and_then(crate::connection::fence::hint) {
+        return Some(hint);
+    }
+
     let hint = match error {
         Error::Unavailable { reason } => return unreachable_hint(reason).map(str::to_owned),
         Error::Unknown { .. } => UNKNOWN,
@@ -256,19 +260,19 @@ fn hint_for(error: &Error) -> Option<String> {
 /// Converts the error of a request that carried a lock's fencing token, with a hint if the token
 /// was stale.
 pub(crate) fn fenced_by_lock(error: Error) -> Failure {
-    let hint =
-        error.problem().filter(|problem| problem.code == Code::Fenced).map(|problem| match problem
-            .holder
-        {
-            Some(_) => {
-                "another holder has taken over, so stop working. This token will not become \
+    let is_named = |problem: &&tenure_client::Problem| {
+        problem.code == Code::Fenced && crate::connection::fence::hint(problem).is_none()
+    };
+    let hint = error.problem().filter(is_named).map(|problem| match problem.holder {
+        Some(_) => {
+            "another holder has taken over, so stop working. This token will not become \
                  valid again"
-            }
-            None => {
-                "the lock was lost or released: stop, and take it again. This token will not \
+        }
+        None => {
+            "the lock was lost or released: stop, and take it again. This token will not \
                  become valid again"
-            }
-        });
+        }
+    });
     Failure::from(error).hint_if(hint)
 }
 

@@ -195,6 +195,7 @@ impl Driver {
                 done(guard.ok_or("no block has this name")?.release().await)
             }
             "fenced.put" => done(self.fence(&call["on"])?.scope(write(&client, args)).await),
+            "fenced.change" => done(self.fence(&call["on"])?.scope(change(&client, args)).await),
             "lock.state" | "leader.state" => lost(self.lock(call)?.state()),
             "lock.wait_lost" => {
                 self.lock(call)?.lost().await;
@@ -275,6 +276,7 @@ impl Driver {
                     .attempt_ttl(time("ttl_ms"))
                     .on_unknown(on_unknown(args));
                 let records = records.retention(time("retention_ms"));
+                let records = retry_period(args).into_iter().fold(records, Idempotent::retry_for);
                 let records = match &args["fingerprint"] {
                     Value::Null => records,
                     Value::String(text) => records.fingerprint(Fingerprint::of(text)),
@@ -699,6 +701,37 @@ fn name(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Makes the call of `fenced.change`.
+async fn change(client: &Client, args: &Value) -> Result<(), Error> {
+    let object = name(&args["name"]);
+    let job = |key: &Value| match name(key) {
+        "" => NewJob::new(""),
+        key => NewJob::new("").key(key),
+    };
+
+    let changing = async {
+        match (name(&args["how"]), args["key"].as_str(), args["merge_key"].as_str()) {
+            ("add", ..) => client.counter(object).add(1).await.map(drop),
+            ("set", ..) => client.counter(object).set(10).await,
+            ("next", ..) => client.sequence(object).next().await.map(drop),
+            ("enqueue", _, Some(merge_key)) => {
+                client.queue(object).enqueue(NewJob::new("").merge_key(merge_key)).await.map(drop)
+            }
+            ("enqueue", ..) => client.queue(object).enqueue(job(&args["key"])).await.map(drop),
+            ("enqueue_many", ..) => {
+                let jobs: Vec<_> = args["keys"].as_array().into_iter().flatten().map(job).collect();
+                client.queue(object).enqueue_many(jobs).await.map(drop).map_err(|it| it.error)
+            }
+            (_, key, _) => {
+                let hold = client.reserve(object, 1).hold(Duration::from_secs(600)).renew(false);
+                let hold = if let Some(key) = key { hold.key(key) } else { hold };
+                hold.await.map(std::mem::forget)
+            }
+        }
+    };
+    if args["unfenced"] == true { unfenced(changing).await } else { changing.await }
+}
+
 /// Makes the write of `fenced.put`.
 async fn write(usual: &Client, args: &Value) -> Result<(), Error> {
     let other = || client(ClientOptions::default());
@@ -1117,6 +1150,9 @@ async fn run_step(
 ) -> Result<Option<String>, RunError> {
     let ttl = Duration::from_millis(args["ttl_ms"].as_u64().unwrap_or(600_000));
     let mut step = job.step(name(&args["name"])).attempt_ttl(ttl).on_unknown(on_unknown(args));
+    if let Some(period) = retry_period(args) {
+        step = step.retry_for(period);
+    }
     if let Some(url) = args["settle"].as_str().map(str::to_owned) {
         step = step.settle(move |unknown| query_provider(url.clone(), unknown));
     }
@@ -1241,6 +1277,10 @@ fn with_settle(records: Idempotent, args: &Value) -> Idempotent {
     }
 }
 
+fn retry_period(args: &Value) -> Option<Duration> {
+    args["retry_for_ms"].as_u64().map(Duration::from_millis)
+}
+
 fn on_unknown(args: &Value) -> OnUnknown {
     match name(&args["on_unknown"]) {
         "retry" => OnUnknown::Retry,
@@ -1294,6 +1334,7 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
         _ => IdempotencyLayer::new(client, move |request| header(request, "x-user"))
             .on_unknown(on_unknown(args)),
     };
+    let keys = retry_period(args).into_iter().fold(keys, IdempotencyLayer::retry_for);
     let keys = match args["settle"].as_str().map(str::to_owned) {
         Some(url) => keys.settle(move |unknown, _| query_provider(url.clone(), unknown)),
         None => keys,

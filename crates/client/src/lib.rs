@@ -115,6 +115,8 @@ pub use tenure_wire::tenure::v1::{
 #[doc(hidden)]
 pub use transport::abandoned::finish_if_dropped;
 #[doc(hidden)]
+#[doc(hidden)]
+pub use transport::client::InheritedLock;
 pub use transport::client::retry_until_response;
 pub use transport::client::{Client, ClientOptions, RETRY_MAX};
 pub use transport::clock::BootTime;

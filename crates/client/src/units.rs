@@ -45,6 +45,14 @@ pub fn short_duration(text: &str, plain_max: u32) -> Result<Duration, ParseError
     duration_unless(text, |seconds| seconds >= plain_max.into(), "ms")
 }
 
+/// Like [`long_duration`], but also accepts `forever`.
+///
+/// # Errors
+/// Those of [`long_duration`].
+pub fn duration_or_forever(text: &str) -> Result<Duration, ParseError> {
+    if text == "forever" { Ok(crate::FOREVER) } else { long_duration(text) }
+}
+
 /// Parses a time that is usually hours or days, such as a retention.
 ///
 /// # Errors

@@ -102,6 +102,9 @@ pub struct Route {
     pub store: Store,
     /// What to do with a retry if the first request's outcome is unknown.
     pub on_unknown: OnUnknown,
+    /// For how long a retry may repeat an unknown outcome, if not for the server's default.
+    #[serde(deserialize_with = "a_retry_period")]
+    pub retry_for: Option<Duration>,
     /// The URL of a hook that resolves unknown outcomes.
     pub settle: Option<String>,
     /// The maximum size of a request with a key.
@@ -134,6 +137,7 @@ impl Default for Route {
             keep_cookies: false,
             store: Store::Response,
             on_unknown: OnUnknown::Ask,
+            retry_for: None,
             settle: None,
             max_body: MAX_BODY as u64,
             timeout: Duration::from_secs(60),
@@ -233,6 +237,11 @@ impl Route {
                 "required",
                 is_event && !self.required,
                 "with `profile = \"webhook\"`, where an event without its key is always refused",
+            ),
+            (
+                "retry_for",
+                self.on_unknown() == tenure_client::OnUnknown::Ask,
+                "without `on_unknown = \"retry\"`",
             ),
             ("settle", is_event, "with `profile = \"webhook\"`, where the next try always runs"),
             ("settle", self.on_unknown == OnUnknown::Retry, "with `on_unknown = \"retry\"`"),
@@ -739,6 +748,15 @@ fn some_duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Dur
     a_duration(from).map(Some)
 }
 
+fn a_retry_period<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    let period =
+        units::duration_or_forever(&String::deserialize(from)?).map_err(D::Error::custom)?;
+    if period < Duration::from_secs(1) {
+        return Err(D::Error::custom("expected at least 1s, or `forever`"));
+    }
+    Ok(Some(period))
+}
+
 fn a_size<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     units::bytes(&String::deserialize(from)?).map_err(D::Error::custom)
 }
@@ -899,6 +917,7 @@ mod tests {
             ("store = \"status\"\nkeep_cookies = true", "keep_cookies"),
             ("profile = \"webhook\"\nignore_fields = [\"/left\"]", "ignore_fields"),
             ("profile = \"webhook\"\non_unknown = \"ask\"", "on_unknown"),
+            ("retry_for = \"3d\"", "retry_for"),
             ("retention = \"2h\"\nkey_retention = \"1h\"", "key_retention"),
         ] {
             let reason = Settings::read(text).unwrap_err();

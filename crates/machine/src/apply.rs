@@ -30,6 +30,7 @@ use crate::entry::command::{Batch, Limit, Op, SessionApi, Ticket, Txn};
 use crate::entry::reply::{ApplyOutput, OpReply, Rejection, Reply, TxnReply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
+use crate::release::Feature;
 use crate::rules::conditions::{Branch, add_position};
 use crate::state::{Machine, Position};
 use crate::tables::locks::Lock;
@@ -162,7 +163,7 @@ impl Machine {
 
         self.position = at;
         self.repay_work(batch.stamp.0 - self.stamp.0);
-        if self.cluster_version >= 2 && batch.leaderless_ms > self.leaderless_ms {
+        if self.has(Feature::Outages) && batch.leaderless_ms > self.leaderless_ms {
             self.outages.record(self.stamp, batch.leaderless_ms - self.leaderless_ms);
         }
         self.stamp = batch.stamp;
@@ -212,9 +213,9 @@ impl Machine {
             if matches!(txn.then[..], [Op::MemberRegister { .. }]) {
                 self.end_orphaned_waits(ticket, out);
             }
-            if self.is_archiving_due(txn.namespace) {
+            if let Some(classes) = self.classes_to_archive(txn.namespace) {
                 self.system_commit(out, |commit| {
-                    commit.archive_records(txn.namespace);
+                    commit.archive_records(txn.namespace, classes);
                     Ok(())
                 });
             }
@@ -804,7 +805,7 @@ impl Commit<'_> {
         self.m.cluster = cluster;
         self.m.issuer = issuer;
         self.m.cluster_version = self.m.cluster_version.max(cluster_version);
-        if cluster_version >= 2 {
+        if cluster_version >= Feature::FoundingTime.version() {
             self.m.rollbacks.founded_at = self.m.wall;
         }
         Ok(OpReply::Done)

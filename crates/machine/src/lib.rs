@@ -51,7 +51,8 @@ pub use import::Import;
 pub use metrics::{BEGIN_OUTCOMES, FENCED_KINDS, MachineMetrics, WAIT_BOUNDS_MS, WaitHistogram};
 pub use query::{Counts, Overload};
 pub use release::{
-    CLUSTER_VERSION, NextChange, pretend_next_release, release, supported_version, without_build,
+    CLUSTER_VERSION, Feature, NextChange, pretend_next_release, release, supported_version,
+    without_build,
 };
 pub use rules::access::checks::{NameSet, PrincipalRef};
 pub use rules::archive::{FILE_RECORDS_MAX, FinishedRecord, RecordRef};

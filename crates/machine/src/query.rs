@@ -462,7 +462,12 @@ impl Machine {
 
     /// The number of idempotency records, in all namespaces, that wait for a reconciliation.
     pub fn unknown_outcomes(&self) -> u64 {
-        self.objects.indexes.unknown_outcomes
+        self.blocking_outcomes() + self.objects.indexes.records.abandoned_retries.len() as u64
+    }
+
+    /// How many of those block their callers. A late retry may still repeat the others.
+    pub fn blocking_outcomes(&self) -> u64 {
+        self.objects.indexes.records.blocking.len() as u64
     }
 }
 

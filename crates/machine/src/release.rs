@@ -1,4 +1,4 @@
-//! Which release this is, and a stand-in for the next one.
+//! Which release this is, the rules of each cluster version, and a stand-in for the next release.
 //!
 //! Testing an upgrade takes two releases. To save a second build, a debug build can pretend to be
 //! the next one, which changes one rule and one format:
@@ -11,7 +11,105 @@
 use std::sync::OnceLock;
 
 /// The newest cluster version that this release supports.
-pub const CLUSTER_VERSION: u16 = 2;
+pub const CLUSTER_VERSION: u16 = 3;
+
+macro_rules! features {
+    ($($version:literal { $($(#[$meta:meta])* $name:ident,)* })*) => {
+        /// A rule or a format that a cluster version has introduced. Older logs replay without it.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Feature { $($($(#[$meta])* $name,)*)* }
+
+        impl Feature {
+            /// The first cluster version that has it.
+            pub const fn version(self) -> u16 {
+                match self { $($(Self::$name)|* => $version,)* }
+            }
+        }
+    };
+}
+
+features! {
+    2 {
+        /// A record file lists its scopes, and its slots count at their packed size.
+        ArchivedScopes,
+        /// A take behind a waiter is refused as in flight, and not as sold out.
+        BusyTake,
+        /// A job keeps the reason of a cancellation that does not end it.
+        CancelReasons,
+        /// A key that derives from a job's effect key must not be older than the job.
+        ChildKeys,
+        /// The crash of the last process of a service or an election is kept.
+        Crashes,
+        /// A dead job that has had an effect does not expire, and protects its queue.
+        DeadJobsStay,
+        /// The author of a setting's version defaults to its user.
+        DefaultAuthor,
+        /// A retryable error keeps the unknown outcome of an earlier attempt.
+        DoubtOutlastsErrors,
+        /// A job shows the values that were sent to it, and not stored.
+        DroppedValues,
+        /// A user who may take a lock may also require it.
+        FenceOfTaker,
+        /// The state knows when an empty cluster was founded.
+        FoundingTime,
+        /// Pools have a key retention, confirmations by key, and refunds.
+        KeyedSales,
+        /// A job that is removed after a rollback keeps its key.
+        KeysAfterRollback,
+        /// A schedule keeps the ticks that it has missed.
+        MissedTicks,
+        /// The times without a leader are kept.
+        Outages,
+        /// An abandoned attempt that nobody repeats is reported.
+        OverdueRetries,
+        /// A redrive skips the jobs that their group has overtaken.
+        OvertakenJobs,
+        /// A restored cluster holds new work back until it is resumed.
+        RestoreHold,
+        /// A worker can ask for a wait only if it has begun.
+        ResumeOnlyWaits,
+        /// A job stops if its handler skips a done step.
+        StepChanges,
+        /// The summary of a failed step has its message.
+        StepErrors,
+        /// The steps of a failed job that has begun none are unknown.
+        SteplessFailures,
+    }
+    3 {
+        /// A record file has only records of one class of retention.
+        ArchiveByRetention,
+        /// Deletions and releases work above any limit, and refunds use the reserve.
+        DeletionsAlwaysFit,
+        /// A released record is dropped when memory is short.
+        DroppableReleases,
+        /// A reservation that waits is only granted while its required locks are held.
+        FencedWaits,
+        /// No deletion forgets an effect, a sale or an unknown outcome unasked.
+        GuardedDeletions,
+        /// A job remembers that its handler has used idempotency records.
+        OnceOfJobs,
+        /// A result can be deleted while its key stays used.
+        ResultDeletion,
+        /// `RETRY` repeats an unknown outcome only for a limited time.
+        RetryPeriod,
+        /// A return without a key frees no unit of a listed sale.
+        UnlistedReturns,
+    }
+}
+
+impl Feature {
+    /// Resets a field that only steers this feature, unless the cluster version has the feature.
+    pub(crate) fn clear_unless_in<T: Default>(self, cluster_version: u16, field: &mut T) {
+        if cluster_version < self.version() {
+            *field = T::default();
+        }
+    }
+
+    /// The cluster version that a request needs, depending on whether it uses this feature.
+    pub(crate) const fn version_if(self, is_used: bool) -> u16 {
+        if is_used { self.version() } else { 1 }
+    }
+}
 
 /// What the next release changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use crate::entry::command::{Limit, SessionApi};
 use crate::metrics::MachineMetrics;
+use crate::release::Feature;
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::RunningSnapshot;
 use crate::tables::counts::ByNamespace;
@@ -272,6 +273,11 @@ impl Machine {
     /// The cluster version under which log entries are currently applied.
     pub fn cluster_version(&self) -> u16 {
         self.cluster_version
+    }
+
+    /// Whether that cluster version has the feature.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.cluster_version >= feature.version()
     }
 
     /// A live session of a namespace. Sessions of other namespaces are not found.

@@ -700,6 +700,8 @@ pub struct PeerStatus {
     pub matched: Option<u64>,
     /// The stats that the peer last reported about itself.
     pub stats: Option<PeerStats>,
+    /// Whether a backup process of an older release follows the member's log.
+    pub has_older_backup: bool,
     pub skew_ms: i64,
     /// The checksum of a voter's state, while no majority has the same one. `None` at other times,
     /// and for an absent voter.

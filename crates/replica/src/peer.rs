@@ -321,6 +321,22 @@ pub struct PeerStats {
     pub record_files: (u64, u64),
     /// The epoch of the last applied entry, if any.
     pub history: Vec<Epoch>,
+    /// Whether a backup process of an older release follows the sender's log.
+    pub has_older_backup: AppendedFlag,
+}
+
+/// A flag at the end of a message, which earlier releases lack. It is only written if it is set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AppendedFlag(pub bool);
+
+impl Field<'_> for AppendedFlag {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend(self.0.then_some(1));
+    }
+
+    fn take(from: &mut &[u8]) -> Option<Self> {
+        Some(Self(from.strip_prefix(&[1]).map(|rest| *from = rest).is_some()))
+    }
 }
 
 impl PeerStats {
@@ -515,7 +531,7 @@ fields! {
     Join { cluster, secret, peers }
     PeerStats {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced,
-        unheard, checksums, confirmed, sync_ms, record_files, history
+        unheard, checksums, confirmed, sync_ms, record_files, history, has_older_backup
     }
     PeerRefusal { kind, reason }
     LogReport { end, led_term, is_voter, voters }
@@ -812,6 +828,7 @@ mod tests {
                     sync_ms: Some(2),
                     record_files: (4, 6),
                     history: Vec::new(),
+                    has_older_backup: AppendedFlag(false),
                 },
             },
             PeerMessage::TransferLeadership { term: 2, to: MemberId(7) },

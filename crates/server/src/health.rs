@@ -616,6 +616,8 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
     }
     let help = "Idempotency records whose outcome is unknown, and that need a decision.";
     out.gauge("tenure_idempotency_undecided", help, &[], stats.unknown_outcomes as f64);
+    let help = "Undecided records that block their callers. A late retry may repeat the others.";
+    out.gauge("tenure_idempotency_blocking", help, &[], stats.blocking_outcomes as f64);
 
     for (kind, count) in stats.crashes {
         let help = "Services and elections whose last process has crashed, and has not returned.";

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use futures_util::future::select_all;
 use tenure_client::{AuthToken, grpc};
-use tenure_machine::Batch;
+use tenure_machine::{Batch, supported_version};
 use tenure_wire::tenure::v1::{SnapshotFollowReply, SnapshotFollowRequest};
 use tokio::time::{Instant, sleep};
 use tonic::Streaming;
@@ -47,7 +47,11 @@ impl<E: Environment> Writer<E> {
         index: u64,
     ) -> Result<(Streaming<SnapshotFollowReply>, SnapshotFollowReply), Error> {
         let (channel, token) = self.environment.connect(member).await?;
-        let request = SnapshotFollowRequest { index, backup: self.options.name.clone() };
+        let request = SnapshotFollowRequest {
+            index,
+            backup: self.options.name.clone(),
+            cluster_version: supported_version().into(),
+        };
         let mut replies = response(SILENCE, grpc::stream(channel.clone(), &token, request)).await?;
         let first = next_reply(&mut replies).await?;
 

@@ -139,13 +139,7 @@ Keys, locks, counters, jobs and the rest can be in one transaction: `then` and `
 the body of each call under its name, and lists in lists as `txn`. \
 docs/reference/api/txns.md has all conditions.
 
-`requires` refuses the whole unless it holds, such as the lock that a command runs under:
-
-  tenure txn <<END
-  {\"requires\": [{\"lock_held\": {\"name\": \"$TENURE_LOCK\", \"token\": \"$TENURE_TOKEN\",
-                               \"session\": \"$TENURE_SESSION\"}}],
-   \"then\":     [{\"put\": {\"key\": \"report\", \"value\": \"done\"}}]}
-  END
+`requires` refuses the whole unless it holds. Under `tenure lock`, that lock is required too.
 
 Exit code 10: a compare did not hold, and `otherwise` ran. 12: the lock is not held any more.")]
 pub(crate) struct TxnArgs {

@@ -84,7 +84,14 @@ pub(crate) enum JobCommand {
     Reconcile(ReconcileArgs),
     /// Try a dead job again, or end its pause after a failed attempt
     #[command(alias = "redrive")]
-    Retry(JobArg),
+    Retry {
+        #[command(flatten)]
+        job: JobArg,
+        /// Retry it even if the record of a `once` in its handler may have expired, so that this
+        /// work would run again
+        #[arg(long)]
+        force: bool,
+    },
     /// Let a job go on that was stopped because its handler's steps have changed
     ///
     /// Its new step runs. If it was renamed, this repeats its work: restore its name instead.
@@ -106,8 +113,9 @@ pub(crate) enum JobCommand {
     Delete {
         #[command(flatten)]
         job: JobArg,
-        /// Delete it even if it would miss its cleanup. While new work waits after a restore or a
-        /// rollback, also if it is shown as running
+        /// Delete it even if it would miss its cleanup, or has a step or a `once` that is done or
+        /// may be. While new work waits after a restore or a rollback, also if it is shown as
+        /// running
         #[arg(long)]
         force: bool,
     },
@@ -215,7 +223,7 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
         JobCommand::Send { job, name, value } => send(&client, &job, &name, value).await,
         JobCommand::RunNow(job) => run_now(&client, &job).await,
         JobCommand::Reconcile(args) => reconcile(&client, args).await,
-        JobCommand::Retry(job) => retry(&client, job.read(&client).await?).await,
+        JobCommand::Retry { job, force } => retry(&client, job.read(&client).await?, force).await,
         JobCommand::Continue(job) => continue_job(&client, job.read(&client).await?).await,
         JobCommand::Cancel { job, reason, force } => {
             let v1::JobGetRequest { id, queue, key, .. } = job.request();
@@ -438,7 +446,7 @@ fn result_failure(error: JobResultError) -> Failure {
 }
 
 /// Retries a failed job, or explains why the server did not.
-async fn retry(client: &Client, job: v1::Job) -> CommandResult {
+async fn retry(client: &Client, job: v1::Job, force: bool) -> CommandResult {
     let id = job.id.clone();
     let title = job_title(&id, job.key());
     let backoff = job.state == "backoff";
@@ -446,11 +454,25 @@ async fn retry(client: &Client, job: v1::Job) -> CommandResult {
         queue: job.queue.clone(),
         ids: vec![id.clone()],
         backoff,
+        force,
         ..Default::default()
     };
     let reply = client.change(request).await?;
     if reply.count > 0 {
         return show::<v1::SweepReply>(&id, || out!("job {title} will be retried"));
+    }
+
+    if reply.expired_records.is_some() {
+        let reason = format!(
+            "cannot retry job {title}: the record of a `once` in its handler may have expired, so \
+             that work would run again"
+        );
+        let hint = format!(
+            "check what it has done. `{0} job cancel {id}` ends it, and `{0} job retry {id} \
+             --force` runs it all the same",
+            command_prefix()
+        );
+        return Err(Failure::new(exit::CONFLICT, reason).hint(hint));
     }
 
     let reason = match &*reply.key_holder {

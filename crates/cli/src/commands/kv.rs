@@ -107,7 +107,7 @@ struct LockGuardArgs {
   tenure put config/colour green
   tenure put config/colour blue --if-value green      only if it is still green
   tenure put report - < report.txt
-  tenure put report done --require-lock \"$TENURE_LOCK:$TENURE_TOKEN\"")]
+  tenure put report done --require-lock nightly:42    only while that token holds the lock")]
 pub(crate) struct PutArgs {
     key: OsString,
     /// The value; `-` reads standard input

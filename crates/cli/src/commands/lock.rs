@@ -26,7 +26,7 @@ use crate::arguments::verbs::verb_as_name_hint;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::watch::watch_object;
 use crate::common::{BuilderExt as _, duration, hostname, lease, one_of, operands, text_or_bytes};
-use crate::connection::{CommonArgs, command_prefix};
+use crate::connection::{CommonArgs, command_prefix, fence};
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::waiting::{WaitStatus, describe_owner, with_wait_status};
 use crate::output::{
@@ -59,8 +59,10 @@ Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) another 
 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 invalid arguments; \
 126, 127 the command cannot be started.
 
+Once the lock is lost, Tenure's own commands below it start nothing, unless they have --no-fence.
+
 The command gets the variables TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SLOTS, \
-TENURE_SESSION, TENURE_DEADLINE_MS and TENURE_ENDPOINTS. For scripts written for etcd or Consul \
+TENURE_SESSION, TENURE_DEADLINE_MS, TENURE_FENCE and TENURE_ENDPOINTS. For scripts written for etcd or Consul \
 it also has ETCD_LOCK_KEY, ETCD_LOCK_REV and CONSUL_LOCK_HELD.
 
 {}", supervise::SUPERVISION_HELP)
@@ -280,16 +282,16 @@ pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResul
   tenure elect scheduler --value $(hostname):8080 ./scheduler
   tenure elect scheduler   shows the leader, and who would be next
 
-An election is a lock with a value: `tenure elect list` lists both, and writes are guarded with \
---require-lock \"$TENURE_LOCK:$TENURE_TOKEN\". To use a verb as a name, put the flags first, then \
-`--`.
+An election is a lock with a value: `tenure elect list` lists both. Once it is lost, Tenure's own \
+commands below it start nothing, unless they have --no-fence. To use a verb as a name, put the \
+flags first, then `--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) there is another leader, \
 and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server, \
 with --wait or -n; 64 invalid arguments; 126, 127 the command cannot be started.
 
 The command gets the variables TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SESSION, \
-TENURE_DEADLINE_MS and TENURE_ENDPOINTS.
+TENURE_DEADLINE_MS, TENURE_FENCE and TENURE_ENDPOINTS.
 
 {}", supervise::SUPERVISION_HELP)
 )]
@@ -592,7 +594,9 @@ impl LockedCommand<'_> {
         let guard = Arc::new(guard);
         let name = guard.name();
         let held = Arc::clone(&guard);
+        let locks = common.inherited_locks()?.into_iter().chain(guard.to_inherited());
         let mut command = supervise::Command::new(common, self.command)
+            .env(fence::VARIABLE, fence::encode(locks))
             .env("TENURE_LOCK", name)
             .token(supervise::Grant::Lock, guard.token(), guard.session().client())
             .env("TENURE_SLOTS", slots(guard.slots()))

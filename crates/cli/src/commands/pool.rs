@@ -16,7 +16,7 @@ use crate::output::{
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure pool create concert 100
-  tenure reserve concert 2 ./pay.sh   sells two if it succeeds
+  tenure reserve concert 2 ./seat.sh  takes two if it succeeds
   tenure pool get concert             its holds and waiters
   tenure pool take concert 4 --key order-7
   tenure pool return concert 1 --key order-7 --refund credit-1
@@ -84,7 +84,7 @@ pub(crate) enum PoolCommand {
         /// The key of their sale, so that they return only once
         ///
         /// Without --refund, UNITS is the quantity of the whole sale, and all that is left of it
-        /// returns.
+        /// returns. Without a key, only units that belong to no listed sale can return.
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
         /// Return only a part of the sale, once for this id, such as that of a credit note
@@ -92,7 +92,12 @@ pub(crate) enum PoolCommand {
         refund: Option<String>,
     },
     /// Delete a pool that has no holds and no waiters
-    Delete { pool: String },
+    Delete {
+        pool: String,
+        /// Delete it even if it has sold units, which a new pool with this name would sell again
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandResult {
@@ -127,11 +132,17 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
                 out!("{units} of {pool} confirmed, {available} available")
             });
         }
-        PoolCommand::Delete { pool } => {
-            let request = v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() };
+        PoolCommand::Delete { pool, force } => {
+            let request = v1::PoolDeleteRequest { name: pool.clone(), force, ..Default::default() };
             let reply = client.change(request).await;
             let reply = optional(reply).map_err(|error| {
-                let hint = (error.code() == Some(Code::Held)).then(|| holds_hint(&pool));
+                let hint = match error.code() {
+                    Some(Code::Held) => Some(holds_hint(&pool)),
+                    Some(Code::Conflict) => {
+                        Some(format!("{}. --force forgets them", sales_hint(&pool)))
+                    }
+                    _ => None,
+                };
                 Failure::from(error).hint_if(hint)
             })?;
             return show::<v1::PoolReply>(pool, || print_deleted(reply.is_some()));
@@ -166,13 +177,18 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
         }
         PoolCommand::Return { pool: name, units, key, refund } => {
             let request = v1::PoolReturnRequest {
-                name,
+                name: name.clone(),
                 quantity: units,
                 key: key.unwrap_or_default(),
                 refund: refund.unwrap_or_default(),
                 ..Default::default()
             };
             client.change(request).await.map_err(|error| {
+                if error.problem().is_some_and(|problem| problem.facts.contains_key("unlisted")) {
+                    let hint = format!("{}, and --key names one", sales_hint(&name));
+                    return Failure::from(error).hint(hint);
+                }
+
                 let is_part = error.code() == Some(Code::Mismatch);
                 let hint = "--refund ID returns a part of a sale, and each refund needs its own id";
                 Failure::from(error).hint_if(is_part.then_some(hint))
@@ -186,6 +202,10 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
 
 pub(crate) fn holds_hint(pool: &str) -> String {
     format!("`{} pool get {}` shows the holds", command_prefix(), operands([pool]))
+}
+
+fn sales_hint(pool: &str) -> String {
+    format!("`{} pool sales {}` lists the sales", command_prefix(), operands([pool]))
 }
 
 /// Shows a pool with all its holds and waiters.

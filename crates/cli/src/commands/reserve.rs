@@ -37,7 +37,7 @@ use crate::supervise::{self, LeaseStatus, Signals};
         reserve VERB ...",
     after_help = format!("Examples:
   tenure pool create concert 100                 creates a pool of 100 seats
-  tenure reserve concert 2 --wait 10s ./pay.sh   sells two if it succeeds
+  tenure reserve concert 2 --wait 10s ./seat.sh  takes two if it succeeds
   tenure reserve concert 2 --ttl 10m --key ada   holds two for ten minutes
   tenure pool get concert                        shows the holds
   tenure reserve confirm concert --key ada --quantity 2

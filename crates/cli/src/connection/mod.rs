@@ -15,6 +15,7 @@
 //! - A program that a command runs gets names and paths in its environment, but no secret.
 
 mod contexts;
+pub(crate) mod fence;
 mod hints;
 mod merging;
 mod passwords;
@@ -98,6 +99,10 @@ pub(crate) struct CommonArgs {
     #[arg(long, env = "TENURE_INSECURE_TRANSPORT", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     pub(crate) insecure_transport: Option<bool>,
+    /// Do not require the locks of an enclosing `tenure lock` or `tenure elect`
+    #[arg(long, num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
+    pub(crate) no_fence: Option<bool>,
     #[command(flatten)]
     pub(crate) identity: Identity,
     /// The connection flags and variables that were set explicitly, keyed by flag name.
@@ -301,6 +306,7 @@ impl CommonArgs {
                 options.timeout(self.command_timeout)
             })
             .namespace(namespace.clone().unwrap_or_default())
+            .inherited_locks(self.inherited_locks()?)
             .with(self.tls()?, |options, tls| options.tls(tls))
             .with(token, |options, token| options.token(token));
 
@@ -318,6 +324,11 @@ impl CommonArgs {
             }
             _ => options,
         })
+    }
+
+    /// The locks that fence this command, and the commands that it runs.
+    pub(crate) fn inherited_locks(&self) -> Result<Vec<tenure_client::InheritedLock>, Failure> {
+        if self.no_fence == Some(true) { Ok(Vec::new()) } else { fence::inherited() }
     }
 
     /// Scales a short timeout by the ratio of `--command-timeout` to its default. Without this, a
@@ -416,6 +427,7 @@ impl CommonArgs {
             ("TENURE_USER", user.map(OsString::from)),
             ("TENURE_PASSWORD_FILE", password_file.map(OsString::from)),
             ("TENURE_CONTEXT", context.as_ref().map(OsString::from)),
+            (fence::VARIABLE, (self.no_fence == Some(true)).then(OsString::new)),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }

@@ -112,7 +112,7 @@ fn a_directory_of_the_first_release_asks_to_finish_the_upgrade() {
     ok(&server.address, &["upgrade", "finish"]);
 
     assert!(
-        status().contains("cluster version 2") && !status().contains("upgrade"),
+        status().contains("cluster version 3") && !status().contains("upgrade"),
         "{}",
         status()
     );

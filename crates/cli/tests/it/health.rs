@@ -145,7 +145,8 @@ fn unknown_outcomes_and_requests_of_consul_are_counted() {
     wait_for("an undecided record", || {
         metric(&server.address, "tenure_idempotency_undecided ") == 1.0
     });
-    ok(&server.address, &["call", "idempotency:delete", r#"{"key": "k"}"#]);
+    assert_eq!(metric(&server.address, "tenure_idempotency_blocking "), 1.0);
+    ok(&server.address, &["once", "reconcile", "k", "release"]);
     wait_for("no undecided record", || {
         metric(&server.address, "tenure_idempotency_undecided ") == 0.0
     });

@@ -117,7 +117,7 @@ fn a_frozen_owners_guarded_write_is_refused() {
     let job = r#"
         echo $TENURE_TOKEN > token.a; echo $TENURE_SESSION > session.a; echo $$ > pid.a
         until [ -e go ]; do sleep 0.05; done
-        "$TENURE" put careless a
+        "$TENURE" put careless a --no-fence
         "$TENURE" put guarded a --require-lock "$TENURE_LOCK:$TENURE_TOKEN" 2> refusal
         echo $? > code.a; exec sleep 600"#;
     let mut frozen = server.spawn(&["jobs/report", "--ttl", "1h"], job);

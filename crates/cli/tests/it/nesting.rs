@@ -10,7 +10,7 @@ use crate::common::{Server, TENURE, json, ok, wait_for};
 use crate::supervise::{Process, tenure_at};
 
 const LOCK: &str = "TENURE_LOCK TENURE_TOKEN TENURE_ISSUER TENURE_SESSION TENURE_SLOTS \
-    TENURE_DEADLINE_MS ETCD_LOCK_KEY ETCD_LOCK_REV CONSUL_LOCK_HELD";
+    TENURE_DEADLINE_MS TENURE_FENCE ETCD_LOCK_KEY ETCD_LOCK_REV CONSUL_LOCK_HELD";
 
 /// Each way to run a command, with `#` for a name, and the variables that it sets.
 const KINDS: [(&str, &str); 7] = [
@@ -112,7 +112,10 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
                 assert!(!name.ends_with("ISSUER") || value == inner_issuer, "{pair}: {name}");
                 assert!(![&outer_name, "g", "t"].contains(&&*value), "{pair}: {name} is {value}");
             }
-            let kept = if inner_names == outer_names { BTreeMap::new() } else { outer.clone() };
+            let mut kept = if inner_names == outer_names { BTreeMap::new() } else { outer.clone() };
+            if inner_words.starts_with("queue") {
+                kept.remove("TENURE_FENCE");
+            }
             assert_eq!(inner, kept, "{pair}");
         }
     }

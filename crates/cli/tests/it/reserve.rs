@@ -280,6 +280,5 @@ fn a_cart_is_confirmed_by_its_key_and_refunded_in_parts() {
     let sales = json(&server.address, &["pool", "sales", "seats"]);
     assert_eq!((&sales["sales"][0]["returned"], &sales["unlisted"]), (&json!("1"), &json!("0")));
 
-    run("pool return seats 1");
-    assert!(run("pool sales seats").out.contains("returned without their key: 1"));
+    assert_eq!(run("pool return seats 1").code, 10);
 }

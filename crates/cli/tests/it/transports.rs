@@ -524,6 +524,12 @@ const REFUSED: &[(&str, &str, &str)] = &[
         r#"{"key":"k","value":"x","require_locks":[{"name":"held","token":"1"}]}"#,
         "FENCED",
     ),
+    ("Sequences.Next", r#"{"name":"s","require_locks":[{"name":"held","token":"1"}]}"#, "FENCED"),
+    (
+        "Queues.Enqueue",
+        r#"{"queue":"q","jobs":[{}],"require_locks":[{"name":"held","token":"1"}]}"#,
+        "FENCED",
+    ),
     ("Kv.Delete", r#"{"key":"k","expect":{"version":"7"}}"#, "CONFLICT"),
     ("Kv.Delete", r#"{"key":"k","require_locks":[{"name":"held","token":"1"}]}"#, "FENCED"),
     (

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{Server, json, ok, tenure, wait_for};
 use crate::members::{Member, secret_in, stable_three};
+use crate::supervise::{Process, tenure_at};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
@@ -154,7 +155,7 @@ fn every_member_can_go_back_until_the_operator_finishes() {
     // At least one of these two is a follower.
     assert_eq!(
         ok(members[1].address(), &["upgrade", "finish"]),
-        "the upgrade is finished: cluster version 2 became 3\n"
+        "the upgrade is finished: cluster version 3 became 4\n"
     );
     assert!(ok(members[2].address(), &["upgrade", "finish"]).starts_with("nothing to finish"));
     assert!(!ok(members[2].address(), &["status"]).contains("upgrade"));
@@ -205,4 +206,31 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
     }
     members[1].server.await_ready();
     assert_eq!(ok(members[1].address(), &["get", "late"]), "kept");
+}
+
+#[test]
+fn an_upgrade_cannot_finish_beside_a_backup_process_of_an_older_release() {
+    let (mut members, list) = stable_three(&[]);
+    for member in &mut members {
+        restart(member, Some("gated"), &["--cluster", &list]);
+        member.server.await_ready();
+    }
+    let first = members[0].address();
+    wait_for("the new release", || tenure(first, &["status"]).out.contains("upgrade finish"));
+    let location = tempfile::tempdir().unwrap();
+    let mut command = tenure_at(members[2].address());
+    let backup = Process::start(command.args(["backup", "run"]).arg(location.path()));
+
+    // Its first streams only look for a member, and the one after its base stays open.
+    wait_for("a base", || {
+        tenure(first, &["backup", "verify", location.path().to_str().unwrap()]).code == 0
+    });
+    wait_for("the status", || {
+        tenure(first, &["status"]).out.contains("a backup process still runs")
+    });
+    let refused = tenure(first, &["upgrade", "finish"]);
+    assert!(refused.code != 0 && refused.err.contains("connected to n2"), "{refused:?}");
+
+    drop(backup);
+    wait_for("its end", || tenure(first, &["upgrade", "finish"]).out.contains("is finished"));
 }

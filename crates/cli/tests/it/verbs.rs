@@ -213,14 +213,19 @@ fn a_lock_is_only_taken_from_the_holder_that_the_user_has_seen() {
 }
 
 #[test]
-fn a_running_attempt_is_only_forgotten_with_its_token() {
+fn a_running_attempt_is_not_forgotten() {
     let server = Server::start(&[]);
     post(&server, "idempotency:begin", &json!({ "key": "x", "attempt_ttl_ms": 600_000 }));
+
     let refused = run(&server, "once delete x");
-    assert_eq!((refused.code, out(&server, "once list -o name").as_str()), (14, "x\n"));
-    let token = refused.err.split("--token ").nth(1).unwrap().trim();
-    out(&server, &format!("once delete x --token {token}"));
-    assert_eq!(out(&server, "once list -o name"), "");
+
+    assert_eq!(
+        (refused.code, out(&server, "once list -o name").as_str()),
+        (
+            14, "x
+"
+        )
+    );
 }
 
 #[test]

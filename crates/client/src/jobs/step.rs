@@ -136,6 +136,12 @@ impl JobStep<'_> {
         Self { records: self.records.on_unknown(on_unknown), ..self }
     }
 
+    /// See [`Idempotent::retry_for`].
+    #[must_use]
+    pub fn retry_for(self, period: Duration) -> Self {
+        Self { records: self.records.retry_for(period), ..self }
+    }
+
     /// Marks a step that a deployment has added before existing ones. It may then begin before
     /// those are replayed, and stops no job if a rollback removes it.
     #[must_use]

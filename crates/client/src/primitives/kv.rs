@@ -245,7 +245,7 @@ setters! { impl Put<'_>;
 
 impl Put<'_> {
     async fn run(self) -> Result<PutReply, Error> {
-        self.client.change_fenced(self.request).await.map(PutReply::from)
+        self.client.change(self.request).await.map(PutReply::from)
     }
 }
 
@@ -301,7 +301,7 @@ setters! { impl Delete<'_>;
 
 impl Delete<'_> {
     async fn run(self) -> Result<DeleteReply, Error> {
-        self.client.change_fenced(self.request).await.map(DeleteReply::from)
+        self.client.change(self.request).await.map(DeleteReply::from)
     }
 }
 

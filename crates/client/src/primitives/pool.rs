@@ -27,7 +27,7 @@ pub struct Sales {
     /// The sales whose keys are kept, including those that were given back.
     pub listed: Vec<v1::KeyedReservation>,
     /// The number of confirmed units without a kept key. It is negative if units of the listed
-    /// sales were returned without their key.
+    /// sales were returned without their key, before cluster version 3.
     pub unlisted: i64,
 }
 

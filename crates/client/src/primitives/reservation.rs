@@ -42,14 +42,22 @@ impl Client {
     /// not enough.
     ///
     /// ```no_run
-    /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+    /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::RunError> {
     /// use std::time::Duration;
-    /// # async fn pay(_: &str) -> Result<bool, tenure_client::Error> { Ok(true) }
+    /// use tenure_client::{OnUnknown, RunError, StoredResult};
+    /// # #[derive(Debug, thiserror::Error)] #[error("declined")] struct CardError { code: String }
+    /// # async fn pay(_: &str) -> Result<String, CardError> { Ok(String::new()) }
     /// let wait = Duration::from_secs(10);
     /// let mut seats = client.reserve("concert/row-1", 2).key("order-7").wait(wait).await?;
     /// seats.confirm().await?; // first, so that a crash cannot free seats that are paid for
-    /// if !pay(seats.effect_key()).await? {
-    ///     seats.give_back().await?; // the card was declined, and the next one needs a new key
+    ///
+    /// // The record lasts for 30 days, longer than the provider's key and the sale's.
+    /// let charges = client.idempotent("charge").on_unknown(OnUnknown::Retry);
+    /// let charges = charges.fails_with(|error: &CardError| Some(error.code.clone()));
+    /// let key = seats.effect_key().to_owned();
+    /// match charges.run(&key, async |_| Ok(StoredResult::new(pay(&key).await?))).await {
+    ///     Err(RunError::Failed(_)) => seats.give_back().await?, // the next card needs a new key
+    ///     charged => drop(charged?),
     /// }
     /// # Ok(()) }
     /// ```
@@ -146,13 +154,18 @@ impl<'a> Reserve<'a> {
         // A renewed hold may belong to a dead process. One with a fixed time is meant to stay.
         let limit = self.wait + REPEAT_MARGIN + if self.renew { hold } else { Duration::ZERO };
         loop {
-            match self.clone().try_once().await {
+            match self.try_fenced().await {
                 Err(error) if error.code() == Some(Code::InFlight) && began.elapsed() < limit => {
                     sleep(REPEAT_EVERY).await
                 }
                 outcome => return outcome,
             }
         }
+    }
+
+    async fn try_fenced(&self) -> Result<Reservation, Error> {
+        let send = |request| Self { request, ..self.clone() }.try_once();
+        self.client.send_fenced(self.request.clone(), send).await
     }
 
     /// Sends one request for the units, and returns a guard that renews the hold.

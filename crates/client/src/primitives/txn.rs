@@ -385,7 +385,7 @@ impl Transaction<'_> {
                 check_once_key(&record.key)?;
             }
         }
-        self.client.change_fenced(self.request).await
+        self.client.change(self.request).await
     }
 }
 

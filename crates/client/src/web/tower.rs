@@ -271,6 +271,9 @@ setters! { impl IdempotencyLayer;
     /// for the second time.
     fn on_unknown(it, on_unknown: OnUnknown) { it.records = it.records.on_unknown(on_unknown) }
 
+    /// For how long [`OnUnknown::Retry`] applies: see [`Idempotent::retry_for`].
+    fn retry_for(it, period: Duration) { it.records = it.records.retry_for(period) }
+
     /// The maximum request body size in bytes, 16 MiB by default. Larger bodies get 413. axum's
     /// extractors have their own limit, `DefaultBodyLimit`.
     fn request_bytes_max(it, max: usize) { it.request_bytes_max = max }

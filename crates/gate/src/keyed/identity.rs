@@ -237,7 +237,7 @@ impl GateState {
             .has_settle(route.settle.is_some())
             .retention(route.retention)
             .key_retention(route.key_retention);
-        (records, second)
+        (route.retry_for.into_iter().fold(records, Idempotent::retry_for), second)
     }
 
     /// The record that refuses a key under any other host than that of this request.

@@ -4,9 +4,10 @@
 //! A type that is declared here has exactly one encoding, by the rules of `codec.rs`. The numbers
 //! of variants are in the declaration and never change.
 //!
-//! The fields that cluster version 2 has added to a struct are declared after it. They are only
-//! written if one of them is set: first [`VERSION_2_MARK`], then they, and then the older fields.
-//! So a state of version 1 keeps its bytes, as long as no rule of that version sets them.
+//! The fields that a later cluster version has added to a struct are declared after it. They are
+//! only written if one of them is set: first their [`version_mark`], and then they. The groups are
+//! in the order of their versions, and the first fields come last. So a state of an older version
+//! keeps its bytes, as long as no rule of that version sets them.
 //!
 //! These encodings have no format version. The code that stores a value writes one before it. A
 //! name in brackets after a field's type is the function of `format0.rs` that reads its old form.
@@ -24,9 +25,11 @@ pub(crate) trait Coded: Sized {
     fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError>;
 }
 
-/// A second encoding of the number zero, which the codec never writes. So it differs from the start
+/// A second encoding of a small number, which the codec never writes. So it differs from the start
 /// of every struct whose first field is a number, a length, a flag or an enum.
-pub(crate) const VERSION_2_MARK: [u8; 2] = [0x80, 0];
+pub(crate) const fn version_mark(cluster_version: u8) -> [u8; 2] {
+    [0x80 + (cluster_version - 2), 0]
+}
 
 /// Declares a struct that is encoded as its fields, in order.
 macro_rules! coded_struct {
@@ -34,23 +37,23 @@ macro_rules! coded_struct {
         $(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal {
             $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty $([$old:ident])?,)*
         }
-        $(since version 2 {
+        $(since version $version:literal {
             $($(#[$new_meta:meta])* $new_vis:vis $new:ident: $new_kind:ty,)+
-        })?
+        })*
     ) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
         $vis struct $name {
             $($(#[$field_meta])* $field_vis $field: $kind,)*
-            $($($(#[$new_meta])* $new_vis $new: $new_kind,)+)?
+            $($($(#[$new_meta])* $new_vis $new: $new_kind,)+)*
         }
 
         impl $crate::entry::coded::Coded for $name {
             fn write(&self, b: &mut Vec<u8>) {
                 $(if $(self.$new != <$new_kind>::default())||+ {
-                    b.extend_from_slice(&$crate::entry::coded::VERSION_2_MARK);
+                    b.extend_from_slice(&$crate::entry::coded::version_mark($version));
                     $($crate::entry::coded::Coded::write(&self.$new, b);)+
-                })?
+                })*
                 $($crate::entry::coded::Coded::write(&self.$field, b);)*
             }
 
@@ -60,17 +63,17 @@ macro_rules! coded_struct {
             ) -> Result<Self, $crate::entry::codec::DecodeError> {
                 $(
                     $(let mut $new = <$new_kind>::default();)+
-                    if r.skip(&$crate::entry::coded::VERSION_2_MARK) {
+                    if r.skip(&$crate::entry::coded::version_mark($version)) {
                         $($new = $crate::entry::coded::Coded::read(r, $subject)?;)+
                         if $($new == <$new_kind>::default())&&+ {
                             let subject = $subject;
                             return Err($crate::entry::codec::DecodeError::Malformed { subject });
                         }
                     }
-                )?
+                )*
                 Ok(Self {
                     $($field: $crate::entry::coded::read_field!(r, $subject $(, $old)?),)*
-                    $($($new,)+)?
+                    $($($new,)+)*
                 })
             }
         }

@@ -626,6 +626,19 @@ pub enum ServerInput {
     WasDone(bool),
     /// For the run of one tick: where its time lies in the calendar.
     Tick(TickPosition),
+    /// For a return without a key: what the list of the pool's sales has left over.
+    Unlisted(UnlistedUnits),
+}
+
+coded_struct! {
+    /// The confirmed units of a pool that belong to no listed sale. Rules cannot count them,
+    /// because sales move to disk.
+    #[derive(Copy, Eq)]
+    pub struct UnlistedUnits as "the unlisted units of a pool" {
+        pub units: u64,
+        /// The revision at which the list began.
+        pub at: Revision,
+    }
 }
 
 coded_struct! {
@@ -662,7 +675,7 @@ impl ServerInput {
 }
 
 /// The server's input is logged as a number, whose meaning depends on the call. A tick's position
-/// follows that number.
+/// or a count of units follows that number.
 impl Coded for LoggedCall {
     fn write(&self, b: &mut Vec<u8>) {
         self.call.write(b);
@@ -671,10 +684,12 @@ impl Coded for LoggedCall {
             ServerInput::Session(session) => session.0,
             ServerInput::CheckedWith(number) => number,
             ServerInput::WasDone(done) => 1 + u64::from(done),
-            ServerInput::Tick(_) => 1,
+            ServerInput::Tick(_) | ServerInput::Unlisted(_) => 1,
         });
-        if let ServerInput::Tick(position) = self.server_input {
-            position.write(b);
+        match self.server_input {
+            ServerInput::Tick(position) => position.write(b),
+            ServerInput::Unlisted(count) => count.write(b),
+            _ => {}
         }
     }
 
@@ -691,6 +706,7 @@ impl Coded for LoggedCall {
             ) => ServerInput::CheckedWith(number),
             (Call::IdempotencyOnce(_), number @ 1..=2) => ServerInput::WasDone(number == 2),
             (Call::ScheduleRun(_), 1) => ServerInput::Tick(Coded::read(r, subject)?),
+            (Call::PoolReturn(_), 1) => ServerInput::Unlisted(Coded::read(r, subject)?),
             (_, number) => {
                 return Err(DecodeError::UnknownNumber {
                     subject: "server input of a call",

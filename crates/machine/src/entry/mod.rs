@@ -6,6 +6,7 @@ pub(crate) mod codec;
 pub(crate) mod coded;
 pub(crate) mod command;
 pub mod consul;
+mod fences;
 pub(crate) mod format0;
 pub(crate) mod record;
 pub(crate) mod record_store;

@@ -154,3 +154,12 @@ pub(crate) fn text_or_bytes(bytes: &[u8]) -> (String, Bytes) {
         Err(_) => (String::new(), Bytes::copy_from_slice(bytes)),
     }
 }
+
+/// A duration in the largest unit that divides it.
+pub(crate) fn duration_in_words(ms: u64) -> String {
+    let units = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1_000)];
+    let mut units = units.into_iter();
+    let (unit, length) =
+        units.find(|(_, length)| ms.is_multiple_of(*length)).unwrap_or(("millisecond", 1));
+    format!("{} {unit}{}", ms / length, if ms == length { "" } else { "s" })
+}

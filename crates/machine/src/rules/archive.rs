@@ -1,8 +1,9 @@
 //! The archive: finished idempotency records move from memory into record files on disk.
 //!
-//! When a namespace has enough finished records, one commit replaces them with a [`RecordFile`]: a
-//! small slot for each record. The records themselves leave in `ApplyOutput::archived`,
-//! and the member writes them to a file. The file's id is the revision of that commit.
+//! When a namespace has enough finished records with similar retentions, one commit replaces them
+//! with a [`RecordFile`]: a small slot for each record. The records themselves leave in
+//! `ApplyOutput::archived`, and the member writes them to a file. The file's id is the revision of
+//! that commit.
 //!
 //! # Rules never read a file
 //!
@@ -36,12 +37,15 @@ use crate::entry::command::{Limit, Op, RecordName, Txn};
 use crate::entry::record_store::StoreLookup;
 use crate::entry::reply::{OpReply, Reply};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::release::Feature;
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
+use crate::tables::counts::CountBy;
 use crate::tables::format0;
 use crate::tables::objects;
 use crate::tables::record_index::{
-    file_bytes, file_id, file_key, fingerprint_hash, key_hash, short_hash, split_name,
+    RetentionClass, file_bytes, file_id, file_key, fingerprint_hash, key_hash, short_hash,
+    split_name,
 };
 use crate::tables::schema::{
     ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile,
@@ -135,11 +139,17 @@ impl RecordSlot {
         [self, self.without_result()].into_iter().find(|slot| now < slot.at.plus(slot.retention_ms))
     }
 
-    pub(super) fn extended(self, stub: &IdempotencyRecord) -> Self {
+    /// The slot with what a rule has changed in its stub: a longer retention, or a deleted result.
+    pub(super) fn updated(self, stub: &IdempotencyRecord) -> Self {
+        let lacks_result = match &stub.state {
+            RecordState::Done(done) => done.stored_result().not_retained.is_some(),
+            RecordState::Open(_) => false,
+        };
+        let is_deleted = lacks_result && self.has_result();
         Self {
             retention_ms: self.retention_ms.max(stub.retention_ms),
             key_retention_ms: self.key_retention_ms.max(stub.key_retention_ms),
-            ..self
+            ..if is_deleted { self.without_result() } else { self }
         }
     }
 
@@ -321,19 +331,32 @@ impl Machine {
         }
     }
 
-    /// Whether the finished records of a namespace fill a file.
-    pub(crate) fn is_archiving_due(&self, namespace: NamespaceId) -> bool {
+    /// The classes of a namespace whose finished records together fill a file, if there are any.
+    pub(crate) fn classes_to_archive(
+        &self,
+        namespace: NamespaceId,
+    ) -> Option<&'static [RetentionClass]> {
+        let classes = &RetentionClass::ALL;
+        let per_file = if self.has(Feature::ArchiveByRetention) { 1 } else { classes.len() };
+        classes.chunks(per_file).find(|classes| self.is_archiving_due(namespace, classes))
+    }
+
+    fn is_archiving_due(&self, namespace: NamespaceId, classes: &[RetentionClass]) -> bool {
         let index = &self.objects.indexes.records;
-        let count = index.pending_count.get(&namespace);
+        let total = |counts: &CountBy<_>| -> u64 {
+            classes.iter().map(|class| counts.get(&(namespace, *class))).sum()
+        };
+        let count = total(&index.pending_count);
         if count == 0 {
             return false;
         }
+
         let quota =
             Some(self.quota(namespace).bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
         let bytes = (quota.min(self.limit(Limit::MemoryBytes)) / 32)
             .clamp(*FILE_BYTES.start(), *FILE_BYTES.end());
-        let is_full = count >= self.limit(Limit::RecordsPerFile)
-            || index.pending_bytes.get(&namespace) >= bytes;
+        let is_full =
+            count >= self.limit(Limit::RecordsPerFile) || total(&index.pending_bytes) >= bytes;
         is_full && index.disk_bytes.get(namespace) < quota.saturating_mul(DISK_PER_QUOTA)
     }
 }
@@ -365,10 +388,10 @@ impl Commit<'_> {
         }
     }
 
-    /// Extends the retention of a record's slot to that of `stub`, or removes the slot.
+    /// Updates a record's slot from `stub`, or removes the slot.
     fn set_slot(&mut self, key: &ObjectKey, stub: Option<&IdempotencyRecord>) {
         let Some((id, file, old)) = self.m.objects.indexes.records.find(key) else { return };
-        let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| slot.extended(stub));
+        let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| slot.updated(stub));
         if new != Some(old) {
             let slots = file
                 .slots
@@ -391,7 +414,7 @@ impl Commit<'_> {
             slot.at.plus(slot.retention_ms).plus(slot.retention_ms / SWEEP_DELAY_DIVISOR)
         };
         let sweep_at = slots.iter().map(latest).min();
-        let counts_as_packed = self.m.cluster_version >= 2;
+        let counts_as_packed = self.m.has(Feature::ArchivedScopes);
         let file = sweep_at.map(|sweep_at| {
             let slots = Slots::pack(slots);
             RecordFile { slots, algorithms, sweep_at, counts_as_packed, scopes }.into_object()
@@ -407,10 +430,9 @@ impl Commit<'_> {
         self.set_file(key, &slots, file.algorithms.clone(), file.scopes.clone());
     }
 
-    /// Moves the oldest finished records of a namespace into a new file. It cannot be undone.
-    pub(crate) fn archive_records(&mut self, namespace: NamespaceId) {
-        let pending = self.m.objects.indexes.records.pending(namespace);
-        let keys: Vec<_> = pending.take(FILE_RECORDS_MAX).cloned().collect();
+    /// Moves the oldest finished records of these classes into a new file. It cannot be undone.
+    pub(crate) fn archive_records(&mut self, namespace: NamespaceId, classes: &[RetentionClass]) {
+        let keys = self.m.objects.indexes.records.pending(namespace, classes, FILE_RECORDS_MAX);
 
         let mut slots = Vec::new();
         let mut algorithms = Vec::<Box<str>>::new();
@@ -441,7 +463,7 @@ impl Commit<'_> {
             let slot = RecordSlot::new(&key, &record, done, number);
             bytes += slot.disk_bytes();
             slots.push(slot);
-            if self.m.cluster_version >= 2 {
+            if self.m.has(Feature::ArchivedScopes) {
                 scopes.insert(RecordFile::scope_hash(split_name(key.name()).0));
             }
             self.set_object_silently(&key, None);

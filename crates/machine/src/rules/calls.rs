@@ -24,6 +24,7 @@ use crate::entry::command::{LoggedCall, Op, ServerInput, Txn};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::RuleError;
+use crate::release::CLUSTER_VERSION;
 use crate::rules::access::checks::{Caller, check_permission};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
@@ -41,8 +42,8 @@ pub(crate) trait Rule: Method {
         1
     }
 
-    /// Clears the fields that only steer rules of version 2, for a cluster that lacks those rules.
-    fn clear_version_2_fields(&mut self) {}
+    /// Clears the fields that only steer features which a cluster of this version lacks.
+    fn clear_newer_fields(&mut self, _cluster_version: u16) {}
 
     /// Converts the request to the canonical form that the log carries, so that a retry has the
     /// same digest. Runs before [`Self::check`]. The result must depend on the message alone.
@@ -142,8 +143,8 @@ macro_rules! connect_rules {
                 match self { $(Self::$name(it) => it.since(),)* }
             }
 
-            fn clear_version_2_fields(&mut self) {
-                match self { $(Self::$name(it) => it.clear_version_2_fields(),)* }
+            fn clear_newer_fields(&mut self, cluster_version: u16) {
+                match self { $(Self::$name(it) => it.clear_newer_fields(cluster_version),)* }
             }
 
             fn path(&self) -> &'static str {
@@ -230,9 +231,9 @@ impl Txn {
 
     /// Lets a newer client work with a cluster that is still at an older version.
     pub fn adapt_to(&mut self, cluster_version: u16) {
-        if cluster_version < 2 {
-            clear_version_2_fields(&mut self.then);
-            clear_version_2_fields(&mut self.otherwise);
+        if cluster_version < CLUSTER_VERSION {
+            clear_newer_fields(&mut self.then, cluster_version);
+            clear_newer_fields(&mut self.otherwise, cluster_version);
         }
     }
 
@@ -267,13 +268,13 @@ fn version_needed(ops: &[Op]) -> u16 {
     needs.max().unwrap_or(0)
 }
 
-fn clear_version_2_fields(ops: &mut [Op]) {
+fn clear_newer_fields(ops: &mut [Op], cluster_version: u16) {
     for op in ops {
         match op {
-            Op::Call(logged) => logged.call.clear_version_2_fields(),
+            Op::Call(logged) => logged.call.clear_newer_fields(cluster_version),
             Op::Txn(sub) => {
-                clear_version_2_fields(&mut sub.then);
-                clear_version_2_fields(&mut sub.otherwise);
+                clear_newer_fields(&mut sub.then, cluster_version);
+                clear_newer_fields(&mut sub.otherwise, cluster_version);
             }
             _ => {}
         }

@@ -30,6 +30,7 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{
     RuleError, RuleErrorCode, ensure, text, text_or_bytes, text_or_bytes_field,
 };
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
@@ -424,7 +425,7 @@ impl Commit<'_> {
         }
         check_no_rollout(info.key, config)?;
 
-        let is_by_user = info.author.is_empty() && self.m.cluster_version >= 2;
+        let is_by_user = info.author.is_empty() && self.m.has(Feature::DefaultAuthor);
         let author = if is_by_user { &self.txn.principal } else { info.author };
         Ok(ConfigVersion {
             number: config.newest.max(config.skipped_up_to) + 1,

@@ -21,6 +21,7 @@ use tenure_wire::tenure::v1::{self, counter_expect::Fact};
 use crate::commit::Commit;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, check_name, ensure};
+use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::reads::reads_by_name;
@@ -76,8 +77,8 @@ impl CheckPermissions for v1::CounterSetRequest {
 }
 
 impl Rule for v1::CounterSetRequest {
-    fn clear_version_2_fields(&mut self) {
-        self.repair = false;
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::RestoreHold.clear_unless_in(cluster_version, &mut self.repair);
     }
 
     fn check(&self) -> Result<(), RuleError> {

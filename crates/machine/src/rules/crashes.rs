@@ -18,6 +18,7 @@ use tenure_wire::tenure::v1::{self, Health};
 use crate::commit::Commit;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, check_name, text};
+use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit, start_after};
@@ -68,7 +69,7 @@ impl CheckPermissions for v1::CrashReportRequest {
 
 impl Rule for v1::CrashReportRequest {
     fn since(&self) -> u16 {
-        2
+        Feature::Crashes.version()
     }
 
     fn normalize(&mut self) -> Result<(), RuleError> {
@@ -109,7 +110,7 @@ impl Rule for v1::CrashDismissRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        2
+        Feature::Crashes.version()
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -158,7 +159,7 @@ impl Commit<'_> {
     /// Remembers a crash, unless another process is left. Returns whether it did.
     pub(super) fn record_crash(&mut self, dying: &DyingProcess, reason: &str) -> bool {
         let DyingProcess { kind, of, process, host } = dying;
-        if self.m.cluster_version < 2 || self.m.has_process(*kind, of) {
+        if !self.m.has(Feature::Crashes) || self.m.has_process(*kind, of) {
             return false;
         }
 
@@ -228,7 +229,7 @@ impl Commit<'_> {
 
     /// The instances and the candidacies of a session that has expired, but not ended yet.
     pub(super) fn dying_with_session(&self, session: SessionId) -> Vec<DyingProcess> {
-        if self.m.cluster_version < 2 {
+        if !self.m.has(Feature::Crashes) {
             return Vec::new();
         }
 

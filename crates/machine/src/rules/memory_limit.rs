@@ -42,9 +42,12 @@
 //! # Limits
 //!
 //! What frees memory must work even if the limit was lowered below the usage. So a namespace
-//! can always have one job delivered at a time.
+//! can always have one job delivered at a time, and no deletion is refused. Neither is the release
+//! of an unknown outcome, whose record can be dropped afterwards.
 
 use std::sync::Arc;
+
+use tenure_wire::tenure::v1::idempotency_reconcile_request::Decision;
 
 use crate::commit::{Commit, Undo};
 use crate::entry::calls::Call;
@@ -52,7 +55,9 @@ use crate::entry::command::{JobId, Limit, Op, Put, Txn};
 use crate::entry::reply::{Change, Reply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::release::Feature;
 use crate::rules::quota::{EVICTIONS_MAX, Usage};
+use crate::rules::sales::is_record_of_return;
 use crate::state::{Machine, Memory};
 use crate::tables::memory::Tier;
 use crate::tables::objects;
@@ -122,6 +127,24 @@ fn is_worker_call(op: &Op) -> bool {
     )
 }
 
+/// Whether the operation deletes something, or lets it be dropped.
+fn is_deletion(op: &Op) -> bool {
+    let Op::Call(logged) = op else { return false };
+    match &logged.call {
+        Call::IdempotencyReconcile(it) => matches!(it.decision, Some(Decision::Release(_))),
+        call => matches!(
+            call,
+            Call::IdempotencyDelete(_)
+                | Call::JobPurge(_)
+                | Call::PoolDelete(_)
+                | Call::CounterDelete(_)
+                | Call::ScheduleDelete(_)
+                | Call::ConfigDelete(_)
+                | Call::ZnodeDelete(_)
+        ),
+    }
+}
+
 /// Whether the operation only ends, renews or reads something, or is the cluster's own. System
 /// operations must be among these, because they cannot be undone.
 fn only_finalizes(op: &Op) -> bool {
@@ -181,7 +204,7 @@ impl Machine {
         if added == 0 {
             return None;
         }
-        if let Some(tier) = Self::tier_by_kind(key, old, new) {
+        if let Some(tier) = self.tier_by_kind(key, old, new) {
             return Some(tier);
         }
 
@@ -210,7 +233,7 @@ impl Machine {
 
     /// The tier of a change, which says how full the memory may be for it, if the kind of change
     /// alone decides that. `None` if its size matters. The first matching arm counts.
-    fn tier_by_kind(key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
+    fn tier_by_kind(&self, key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
         Some(match (old, new) {
             (_, Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_)) => {
                 Tier::Coordination
@@ -241,6 +264,9 @@ impl Machine {
                 Tier::Request
             }
 
+            // A refund adds its own record, and may bring that of its sale back from disk.
+            (None, Object::IdempotencyRecord(_)) if self.is_of_refund(key, new) => Tier::Request,
+
             // A cleanup takes the place of its job.
             (None, Object::Job(job)) if job.ended_job().is_some() => Tier::Release,
 
@@ -259,6 +285,11 @@ impl Machine {
             }
             _ => return None,
         })
+    }
+
+    fn is_of_refund(&self, key: &ObjectKey, new: &Object) -> bool {
+        let Object::IdempotencyRecord(record) = new else { return false };
+        self.has(Feature::DeletionsAlwaysFit) && is_record_of_return(key, record)
     }
 
     pub(crate) fn footprint(&self, namespace: NamespaceId) -> Footprint {
@@ -439,11 +470,15 @@ impl Commit<'_> {
         // freed.
         if self.reclaim_for(Tier::Release, id_bytes) {
             Ok(true)
-        } else if bytes != before.bytes {
+        } else if bytes != before.bytes || ops.iter().all(|op| self.always_fits(op)) {
             Ok(false)
         } else {
             Err(self.capacity_error(Tier::Release, id_bytes))
         }
+    }
+
+    fn always_fits(&self, op: &Op) -> bool {
+        self.m.has(Feature::DeletionsAlwaysFit) && is_deletion(op)
     }
 
     /// Operations that end something may use the last reserve. The ends of work and of sessions,
@@ -451,6 +486,7 @@ impl Commit<'_> {
     fn check_growth_of_finalizing(&mut self, ops: &[Op]) -> Result<(), RuleError> {
         let is_exempt = |op: &Op| {
             is_worker_call(op)
+                || self.always_fits(op)
                 || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::Store(_))
         };
         if ops.iter().all(is_exempt)

@@ -18,6 +18,7 @@ use crate::commit::Commit;
 use crate::entry::command::{ServerInput, TickPosition, TickRange};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::schedules::{LATE_MS, check_name, job_of};
 use crate::tables::schema::{MissedRange, Schedule, WorkKey};
@@ -28,7 +29,7 @@ impl Rule for v1::ScheduleDismissRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        2
+        Feature::MissedTicks.version()
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -90,7 +91,7 @@ impl Commit<'_> {
     pub(super) fn restart_calendar(&self, mut schedule: Schedule) -> Schedule {
         let now = self.m.wall.0;
         let overdue = schedule.next.take().filter(|next| now.saturating_sub(*next) > LATE_MS);
-        if self.m.cluster_version < 2 {
+        if !self.m.has(Feature::MissedTicks) {
             return schedule;
         }
 

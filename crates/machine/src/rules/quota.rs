@@ -4,7 +4,7 @@
 //!
 //! When quota or memory is short, finished work is dropped first, the oldest first:
 //!
-//! 1. records of finished jobs and of free locks
+//! 1. records of finished jobs, of free locks and of released idempotency keys
 //! 2. queues without jobs and with default settings
 //! 3. the bodies of replies that are remembered for retries
 //! 4. the tombstones of deleted idempotency records

@@ -128,6 +128,9 @@ impl Read for IdempotencyListRequest {
         let is_state = self.state.is_empty() || STATES.contains(&&*self.state);
         ensure(is_state, "state", &format!("unknown state: use one of {}", STATES.join(", ")))?;
 
+        if self.state == "needs-reconcile" {
+            return view.list_undecided(self, &name_prefix(self));
+        }
         view.list_records(self, &self.after)
     }
 }

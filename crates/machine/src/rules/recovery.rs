@@ -36,6 +36,7 @@ use crate::commit::{Commit, sum_event};
 use crate::entry::command::MemberRole;
 use crate::entry::reply::{ApplyOutput, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::state::Machine;
@@ -94,7 +95,7 @@ impl Machine {
     /// Holds new work back in a state that was just restored. That is a rule of cluster version 2,
     /// so it raises an older version.
     pub fn await_resume(&mut self) {
-        self.cluster_version = self.cluster_version.max(2);
+        self.cluster_version = self.cluster_version.max(Feature::RestoreHold.version());
         self.recovery.awaits_resume = true;
         self.recovery.locks_wait_until = Some(self.stamp.plus(RESTORED_LOCK_WAIT_MS));
     }
@@ -252,8 +253,8 @@ impl CheckPermissions for v1::RestoreConfigureRequest {
 impl Rule for v1::RestoreConfigureRequest {
     const ONLY_FINALIZES: bool = true;
 
-    fn clear_version_2_fields(&mut self) {
-        self.resume = false;
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::RestoreHold.clear_unless_in(cluster_version, &mut self.resume);
     }
 
     fn check(&self) -> Result<(), RuleError> {

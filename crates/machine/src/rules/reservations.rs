@@ -37,11 +37,12 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
-use crate::entry::command::Limit;
+use crate::entry::command::{Limit, RequireLock};
 use crate::entry::reply::Rejection;
 use crate::entry::request_id::{RequestId, request_id, session_id};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_name, ensure, text};
 use crate::entry::wait::{CanWait, Wait};
+use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit, start_after};
@@ -143,7 +144,7 @@ impl Pool {
 
 impl Rule for v1::PoolCreateRequest {
     fn since(&self) -> u16 {
-        if self.if_absent || self.key_retention_ms.is_some() { 2 } else { 1 }
+        Feature::KeyedSales.version_if(self.if_absent || self.key_retention_ms.is_some())
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -169,6 +170,8 @@ impl Rule for v1::PoolCreateRequest {
             granted: commit.m.gap,
             created: commit.issue_token(&key)?,
             key_retention_ms: self.key_retention_ms(),
+            unlisted: 0,
+            returned_at: Revision(0),
         };
         commit.put_object(&key, pool);
         Ok(pool.reply(&self.name))
@@ -179,7 +182,7 @@ impl Rule for v1::PoolConfigureRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        2
+        Feature::KeyedSales.version()
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -227,7 +230,7 @@ impl Rule for v1::PoolReturnRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        if self.refund.is_empty() { 1 } else { 2 }
+        Feature::KeyedSales.version_if(!self.refund.is_empty())
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -253,12 +256,17 @@ impl Rule for v1::PoolReturnRequest {
             let reason = format!("only {} of `{}` are confirmed", pool.confirmed, self.name);
             return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
         };
+        let pool = commit.count_return(self, pool)?;
         Ok(commit.serve_pool(&key, Pool { confirmed, ..pool }).reply(&self.name))
     }
 }
 
 impl Rule for v1::PoolDeleteRequest {
     const ONLY_FINALIZES: bool = true;
+
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::GuardedDeletions.clear_unless_in(cluster_version, &mut self.force);
+    }
 
     fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)
@@ -277,6 +285,16 @@ impl Rule for v1::PoolDeleteRequest {
                 .fact("waiters", waiters)
                 .into());
         }
+
+        if pool.confirmed > 0 && !self.force && commit.m.has(Feature::GuardedDeletions) {
+            let reason = format!(
+                "`{}` has sold {} of its units, which a new pool with this name would sell again: \
+                 return them, or force the deletion",
+                self.name, pool.confirmed
+            );
+            return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
+        }
+
         commit.remove_object(&key);
         Ok(pool.reply(&self.name))
     }
@@ -292,8 +310,8 @@ impl CheckPermissions for v1::ReserveRequest {
 }
 
 impl Rule for v1::ReserveRequest {
-    fn clear_version_2_fields(&mut self) {
-        self.repair = false;
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::RestoreHold.clear_unless_in(cluster_version, &mut self.repair);
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -405,7 +423,7 @@ impl Rule for v1::ReserveRequest {
 
             // Callers take HELD for "sold out", and may end an order for good.
             let is_behind = self.confirm && self.quantity <= available;
-            let refusal = if is_behind && commit.m.cluster_version >= 2 {
+            let refusal = if is_behind && commit.m.has(Feature::BusyTake) {
                 pool.refuse(RuleErrorCode::InFlight, name, reason).retry_after(REPEAT_AFTER_MS)
             } else {
                 pool.refuse(RuleErrorCode::Held, name, reason)
@@ -423,13 +441,13 @@ impl Rule for v1::ReservationConfirmRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        if self.key.is_empty() { 1 } else { 2 }
+        Feature::KeyedSales.version_if(!self.key.is_empty())
     }
 
-    fn clear_version_2_fields(&mut self) {
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
         if self.id != 0 {
-            self.key.clear();
-            self.quantity = 0;
+            Feature::KeyedSales.clear_unless_in(cluster_version, &mut self.key);
+            Feature::KeyedSales.clear_unless_in(cluster_version, &mut self.quantity);
         }
     }
 
@@ -479,7 +497,7 @@ impl Rule for v1::ReservationCancelRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        if self.key.is_empty() { 1 } else { 2 }
+        Feature::KeyedSales.version_if(!self.key.is_empty())
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -515,7 +533,7 @@ impl Rule for v1::ReservationExtendRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        if self.key.is_empty() { 1 } else { 2 }
+        Feature::KeyedSales.version_if(!self.key.is_empty())
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -625,6 +643,16 @@ impl Commit<'_> {
             return Err(refusal.fact("name", name).fact("limit", limit).into());
         }
 
+        // The caller may lose its locks while it waits, so the grant checks them again.
+        let fences = self.txn.requires.iter().filter(|_| self.m.has(Feature::FencedWaits));
+        let require_locks = fences.map(|lock| v1::RequireLock {
+            name: text(&lock.name),
+            token: lock.token.0,
+            session: lock.session.0,
+        });
+        let waiting =
+            v1::ReserveRequest { require_locks: require_locks.collect(), ..reserve.clone() };
+
         // Waits are indexed by owner, so a repeat finds this one without a scan.
         let owner = work_key.map_or(&*reserve.owner_id, |key| &key.name);
         self.wait(NewWaiter {
@@ -633,7 +661,7 @@ impl Commit<'_> {
             session: SessionId(reserve.session),
             owner: owner.as_bytes().into(),
             deadline: reserve.waits().deadline(self.m.stamp),
-            target: Call::Reserve(reserve.clone()).into(),
+            target: Call::Reserve(waiting).into(),
         });
         Ok(())
     }
@@ -720,8 +748,10 @@ impl Commit<'_> {
                 .cloned()
         {
             let waited_ms = self.m.stamp.0 - waiter.since.0;
-            let reply = self.grant_hold(key, &mut pool, &reserve, waited_ms);
-            self.end_wait(number, Ok(CallReply::Reserve(reply).into()));
+            let reply = self.check_fence_of_waiter(key, &reserve).map(|()| {
+                CallReply::Reserve(self.grant_hold(key, &mut pool, &reserve, waited_ms)).into()
+            });
+            self.end_wait(number, reply);
         }
         if self.object::<Pool>(key) != Some(&pool) {
             self.put_object(key, pool);
@@ -729,10 +759,22 @@ impl Commit<'_> {
         pool
     }
 
+    fn check_fence_of_waiter(
+        &self,
+        pool: &ObjectKey,
+        reserve: &v1::ReserveRequest,
+    ) -> Result<(), Rejection> {
+        reserve.require_locks.iter().try_for_each(|lock| {
+            let name = lock.name.as_bytes().into();
+            let (token, session) = (Revision(lock.token), SessionId(lock.session));
+            self.m.check_requirement(pool.namespace(), &RequireLock { name, token, session })
+        })
+    }
+
     /// Turns the units of an open hold into confirmed ones.
     fn confirm_hold(&mut self, key: &ObjectKey, hold: Hold, pool: Pool) -> (Hold, Pool) {
         let pool =
-            Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
+            self.with_sale(pool.without_hold(hold.quantity), hold.quantity, hold.key.as_deref());
         let hold = Hold { state: HoldState::Confirmed, until: self.m.stamp.plus(KEPT_MS), ..hold };
         self.put_object(key, hold.clone());
         self.put_object(&pool_of(key), pool);
@@ -749,7 +791,7 @@ impl Commit<'_> {
         reserve: &v1::ReserveRequest,
         key: Option<&WorkKey>,
     ) -> v1::ReserveReply {
-        pool.confirmed += reserve.quantity;
+        *pool = self.with_sale(*pool, reserve.quantity, key);
         if let Some(key) = key {
             self.confirm_key(key, self.at, reserve.quantity);
         }

@@ -43,6 +43,7 @@ use crate::entry::codec::mix;
 use crate::entry::command::{Batch, Op, SYSTEM, Txn};
 use crate::entry::reply::{ApplyOutput, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::backups::{check_may_report, check_text};
 use crate::rules::calls::Rule;
@@ -304,7 +305,7 @@ impl Rule for v1::BackupReportForkRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn since(&self) -> u16 {
-        if self.cause() == BackupForkCause::EarlierCluster { 2 } else { 1 }
+        Feature::FoundingTime.version_if(self.cause() == BackupForkCause::EarlierCluster)
     }
 
     fn check(&self) -> Result<(), RuleError> {

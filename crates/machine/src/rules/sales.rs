@@ -9,6 +9,13 @@
 //! never exceed it. Each refund also leaves a record under its own id, so that a repeat returns
 //! nothing. That record outlives the sale's.
 //!
+//! # Units without a key
+//!
+//! A return without a key must not free a listed sale's units, which can still return by their key.
+//! So a pool counts the units that were taken without a key. Sales expire on disk, where no rule
+//! notices it. If the count is too low for a return, the member therefore lists the sales first,
+//! and attaches the result. That only counts if no units have returned meanwhile.
+//!
 //! # Limits
 //!
 //! Rules only know a sale's quantity if it fits into 32 bits. A larger sale returns as a whole.
@@ -16,15 +23,18 @@
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::entry::command::ServerInput;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, duration_in_words, ensure, text};
+use crate::release::Feature;
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::record_list::{RecordList, invalid_page_token};
 use crate::rules::reservations::check_pool;
 use crate::rules::work_keys::{
-    KEY_RETENTION_DEFAULT_MS, WorkEnd, check_key, effect_key_of_work, pool_of_scope, scope_of_pool,
+    KEY_RETENTION_DEFAULT_MS, WorkEnd, check_key, effect_key_of_work, is_of_pool, pool_of_scope,
+    scope_of_pool,
 };
 use crate::tables::record_index::split_name;
-use crate::tables::schema::{Hold, IdempotencyRecord, Pool, RecordState, WorkKey};
+use crate::tables::schema::{Hold, IdempotencyRecord, ObjectKey, Pool, RecordState, WorkKey};
 use crate::types::*;
 
 // The values of `WorkEnd::state`. A value above `RETURNED` says that this many more than `RETURNED`
@@ -69,6 +79,11 @@ fn refunded(end: WorkEnd) -> u64 {
     end.state.saturating_sub(RETURNED).into()
 }
 
+/// Whether this is the record of a refund, or of a sale of which units have returned.
+pub(super) fn is_record_of_return(key: &ObjectKey, record: &IdempotencyRecord) -> bool {
+    is_of_pool(key.name()) && record.number >= RETURNED
+}
+
 pub(super) fn no_hold(pool: &str, key: &str) -> RuleError {
     let reason =
         format!("`{pool}` has no hold with the key `{key}`: it may have expired or been cancelled");
@@ -92,18 +107,56 @@ fn reword_mismatch(error: RuleError, reason: String) -> RuleError {
     }
 }
 
-/// A duration in the largest unit that divides it.
-fn duration_in_words(ms: u64) -> String {
-    let units = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1_000)];
-    let mut units = units.into_iter();
-    let (unit, length) =
-        units.find(|(_, length)| ms.is_multiple_of(*length)).unwrap_or(("millisecond", 1));
-    format!("{} {unit}{}", ms / length, if ms == length { "" } else { "s" })
-}
-
 // ---- Changes ----
 
 impl Commit<'_> {
+    /// The pool with more confirmed units.
+    pub(super) fn with_sale(&self, pool: Pool, quantity: u64, key: Option<&WorkKey>) -> Pool {
+        let is_counted = key.is_none() && self.m.has(Feature::UnlistedReturns);
+        let unlisted = pool.unlisted + if is_counted { quantity } else { 0 };
+        Pool { confirmed: pool.confirmed + quantity, unlisted, ..pool }
+    }
+
+    /// The pool with its counts after a return. Refuses one without a key that would free units of
+    /// a listed sale.
+    pub(super) fn count_return(
+        &self,
+        it: &v1::PoolReturnRequest,
+        pool: Pool,
+    ) -> Result<Pool, RuleError> {
+        if !self.m.has(Feature::UnlistedReturns) {
+            return Ok(pool);
+        }
+        if !it.key.is_empty() {
+            return Ok(Pool { returned_at: self.at, ..pool });
+        }
+
+        let counted = match self.server_input {
+            ServerInput::Unlisted(count) if pool.created.max(pool.returned_at) <= count.at => {
+                Some(count.units)
+            }
+            _ => None,
+        };
+        let unlisted = pool.unlisted.max(counted.unwrap_or(0));
+        if let Some(unlisted) = unlisted.checked_sub(it.quantity) {
+            return Ok(Pool { unlisted, returned_at: self.at, ..pool });
+        }
+
+        let remedy = match counted {
+            Some(_) => "return a sale by its key",
+            None => {
+                "return a sale by its key. To count expired sales too, repeat the call outside of \
+                 a transaction, as a user who may read the pool"
+            }
+        };
+        let reason = format!(
+            "{unlisted} of the {} confirmed units of `{}` are known to belong to no listed sale, \
+             and only those can return without a key: {remedy}",
+            pool.confirmed, it.name
+        );
+        Err(pool.refuse(RuleErrorCode::Conflict, &it.name, reason).fact("unlisted", unlisted))
+    }
+
     /// Remembers that a key has its units, so that a repeat takes no more.
     pub(super) fn confirm_key(&mut self, key: &WorkKey, token: Revision, quantity: u64) {
         let end =

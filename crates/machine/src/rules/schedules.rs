@@ -30,6 +30,7 @@ use crate::entry::command::{JobId, ScheduleTick, TickRange};
 use crate::entry::reply::{Rejection, TickOutcome};
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
@@ -197,7 +198,7 @@ impl Rule for v1::ScheduleResumeRequest {
 
 impl Rule for v1::ScheduleRunRequest {
     fn since(&self) -> u16 {
-        if self.at_unix_ms.is_some() { 2 } else { 1 }
+        Feature::MissedTicks.version_if(self.at_unix_ms.is_some())
     }
 
     fn check(&self) -> Result<(), RuleError> {

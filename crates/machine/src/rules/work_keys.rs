@@ -42,6 +42,11 @@ pub(super) fn is_work_key(name: &[u8]) -> bool {
     name.first() == Some(&(MARK as u8))
 }
 
+/// Whether a record belongs to a sale or a refund, by its name.
+pub(super) fn is_of_pool(name: &[u8]) -> bool {
+    is_work_key(name) && matches!(name.get(1), Some(b'p' | b'r'))
+}
+
 /// The scope of the records that the sales of a pool leave.
 pub(super) fn scope_of_pool(pool: &str) -> String {
     format!("{MARK}p{pool}")

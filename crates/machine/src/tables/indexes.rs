@@ -36,8 +36,6 @@ pub(crate) struct Indexes {
     /// The numbers of Consul's keys and service instances.
     pub(crate) consul_keys: u64,
     pub(crate) consul_services: u64,
-    /// The number of idempotency records that wait for a reconciliation.
-    pub(crate) unknown_outcomes: u64,
     /// The number of idempotency records that are not archived.
     pub(crate) records_in_memory: u64,
     crashes: CountBy<u8>,
@@ -151,11 +149,6 @@ impl Indexes {
         key: &ObjectKey,
         (old, new): (Option<&IdempotencyRecord>, Option<&IdempotencyRecord>),
     ) {
-        let is_unknown = |record: &&IdempotencyRecord| match &record.state {
-            RecordState::Open(open) => open.phase == AttemptPhase::NeedsReconcile,
-            RecordState::Done(_) => false,
-        };
-        recount(&mut self.unknown_outcomes, old.filter(is_unknown), new.filter(is_unknown));
         recount(&mut self.records_in_memory, old, new);
         self.records.update_record(key, old, new);
     }

@@ -10,8 +10,8 @@ use sha2::{Digest as _, Sha256};
 use crate::entry::codec;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{
-    Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
-    RowChange, SlotHashes, StoreState, Stored as _, StoredSum, is_step,
+    AttemptPhase, Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile,
+    RecordSlot, RecordState, RowChange, SlotHashes, StoreState, Stored as _, StoredSum, is_step,
 };
 use crate::tables::slot_index::{SlotEntry, SlotIndex};
 use crate::tables::visits::{Map, Set};
@@ -146,6 +146,27 @@ pub(crate) fn file_bytes(key: &ObjectKey, record: &IdempotencyRecord) -> u64 {
         as u64
 }
 
+/// Records with similar retentions. A file stays until its last record expires, so a few permanent
+/// keys must not be spread over the files of short-lived ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RetentionClass {
+    Weeks,
+    Months,
+    Years,
+}
+
+impl RetentionClass {
+    pub(crate) const ALL: [Self; 3] = [Self::Weeks, Self::Months, Self::Years];
+
+    fn of(record: &IdempotencyRecord) -> Self {
+        match record.retention_ms.max(record.key_retention_ms) / 86_400_000 {
+            0..=45 => Self::Weeks,
+            46..=731 => Self::Months,
+            _ => Self::Years,
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct RecordIndex {
     pub(crate) files: Map<u64, Arc<RecordFile>>,
@@ -166,9 +187,13 @@ pub(crate) struct RecordIndex {
     pub(crate) sums: Set<ObjectKey>,
     pub(crate) stored: (u64, u64),
     /// The finished records in memory that can be archived, by the time of their completion.
-    pending: Set<(NamespaceId, LogTime, ObjectKey)>,
-    pub(crate) pending_count: CountBy<NamespaceId>,
-    pub(crate) pending_bytes: CountBy<NamespaceId>,
+    pending: Set<((NamespaceId, RetentionClass), LogTime, ObjectKey)>,
+    pub(crate) pending_count: CountBy<(NamespaceId, RetentionClass)>,
+    pub(crate) pending_bytes: CountBy<(NamespaceId, RetentionClass)>,
+    /// The records that need a decision, and block their callers until then.
+    pub(crate) blocking: Set<ObjectKey>,
+    /// The other records that need a decision: a late retry may still repeat them.
+    pub(crate) abandoned_retries: Set<ObjectKey>,
 }
 
 impl RecordIndex {
@@ -191,10 +216,30 @@ impl RecordIndex {
         })
     }
 
-    /// The records of a namespace that can be archived, the oldest first.
-    pub(crate) fn pending(&self, namespace: NamespaceId) -> impl Iterator<Item = &ObjectKey> {
-        let all = self.pending.range((namespace, LogTime(0), ObjectKey::first())..);
-        all.take_while(move |(of, ..)| *of == namespace).map(|(.., key)| key)
+    /// Up to `max` records of these classes that can be archived, the oldest first.
+    pub(crate) fn pending(
+        &self,
+        namespace: NamespaceId,
+        classes: &[RetentionClass],
+        max: usize,
+    ) -> Vec<ObjectKey> {
+        let of_class = |class: &RetentionClass| {
+            let group = (namespace, *class);
+            let all = self.pending.range((group, LogTime(0), ObjectKey::first())..);
+            all.take_while(move |(of, ..)| *of == group).take(max).map(|(_, at, key)| (at, key))
+        };
+        let mut oldest: Vec<_> = classes.iter().flat_map(of_class).collect();
+        oldest.sort();
+        oldest.into_iter().take(max).map(|(_, key)| key.clone()).collect()
+    }
+
+    /// The set that lists a record, if it needs a decision.
+    fn undecided_set(&mut self, record: &IdempotencyRecord) -> Option<&mut Set<ObjectKey>> {
+        let RecordState::Open(open) = &record.state else { return None };
+        if open.is_abandoned_retry() {
+            return Some(&mut self.abandoned_retries);
+        }
+        (open.phase == AttemptPhase::NeedsReconcile).then_some(&mut self.blocking)
     }
 
     pub(super) fn update_record(
@@ -203,24 +248,31 @@ impl RecordIndex {
         old: Option<&IdempotencyRecord>,
         new: Option<&IdempotencyRecord>,
     ) {
-        let namespace = key.namespace();
+        if let Some(set) = old.and_then(|old| self.undecided_set(old)) {
+            set.remove(key);
+        }
+        if let Some(set) = new.and_then(|new| self.undecided_set(new)) {
+            set.insert(key.clone());
+        }
+
         let entry = |record: &IdempotencyRecord| {
             let RecordState::Done(done) = &record.state else { return None };
             // A correction needs the generation for its effect key, and a slot does not have it.
             let must_stay = record.generation != Revision(0) && done.stored_result().replaceable;
             // A step is deleted with its job, which would cost a copy of its file's index.
             let must_stay = must_stay || is_step(key);
-            (!must_stay).then(|| ((namespace, done.at, key.clone()), file_bytes(key, record)))
+            let group = (key.namespace(), RetentionClass::of(record));
+            (!must_stay).then(|| ((group, done.at, key.clone()), file_bytes(key, record)))
         };
         if let Some((entry, bytes)) = old.and_then(entry) {
             self.pending.remove(&entry);
-            self.pending_count.remove(&namespace, 1);
-            self.pending_bytes.remove(&namespace, bytes);
+            self.pending_count.remove(&entry.0, 1);
+            self.pending_bytes.remove(&entry.0, bytes);
         }
         if let Some((entry, bytes)) = new.and_then(entry) {
+            self.pending_count.add(entry.0, 1);
+            self.pending_bytes.add(entry.0, bytes);
             self.pending.insert(entry);
-            self.pending_count.add(namespace, 1);
-            self.pending_bytes.add(namespace, bytes);
         }
     }
 

@@ -478,7 +478,7 @@ fn the_key_of_a_deleted_pool_does_not_keep_its_namespace() {
                 .into(),
             v1::ReservationConfirmRequest { pool: name(), id: 1, token, ..Default::default() }
                 .into(),
-            v1::PoolDeleteRequest { name: name(), ..Default::default() }.into(),
+            v1::PoolDeleteRequest { name: name(), force: true, ..Default::default() }.into(),
         ];
         let replies = member.apply(ops.map(|op| Txn { namespace, ..Txn::of(op) }).into());
         assert!(replies.iter().all(|reply| reply.result.is_ok()), "{replies:?}");

@@ -591,7 +591,7 @@ fn unknown_numbers_are_named() {
     let newer = Batch { cluster_version: CLUSTER_VERSION + 1, ..batch(Vec::new()) };
     check(
         &newer.encode(),
-        "entry 8 has cluster version 3, but this release supports only up to 2: run a newer \
+        "entry 8 has cluster version 4, but this release supports only up to 3: run a newer \
          release",
     );
 }

@@ -118,7 +118,8 @@ fn no_end_of_a_job_hides_an_unknown_outcome() {
     let ends: [Op; 4] = [
         m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]).into(),
         m!(JobCancelRequest, id: &job.id, force: true).into(),
-        m!(PurgeRequest, queue: "q", confirm: "q", states: ["leased".to_owned()]).into(),
+        m!(PurgeRequest, queue: "q", confirm: "q", states: ["leased".to_owned()], force: true)
+            .into(),
         m!(NackRequest, id: &job.id, token: job.token, dead: true).into(),
     ];
     for (mut before, is_unknown) in
@@ -255,7 +256,7 @@ fn a_step_lasts_as_long_as_its_job_can_run() {
     };
     let [mut expired, mut purged, mut cancelled, mut done] = [(); 4].map(|()| log.fork());
     expired.apply(2 * DAY_MS, Vec::new());
-    purged.run(m!(PurgeRequest, queue: "q", confirm: "q", ids: [job.id.clone()]));
+    purged.run(m!(PurgeRequest, queue: "q", confirm: "q", ids: [job.id.clone()], force: true));
     cancelled.run(m!(JobCancelRequest, id: &job.id));
     done.run(m!(RedriveRequest, queue: "q", to: "other"));
     let again = receive(&mut done, "other").remove(0);
@@ -738,7 +739,9 @@ fn a_purge_deletes_a_job_that_has_begun_a_step_only_on_request() {
     log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
     assert_eq!(read(&log).unwrap().state, "backoff");
 
-    log.run(m!(PurgeRequest, queue: "q", confirm: "q", states: ["backoff".to_owned()]));
+    log.run(
+        m!(PurgeRequest, queue: "q", confirm: "q", states: ["backoff".to_owned()], force: true),
+    );
     assert!(read(&log).is_err());
 }
 

@@ -82,6 +82,7 @@ pub(crate) fn format_reply(reply: &CallReply) -> String {
         format!("{reply:?}")
             .replace("header: None, ", "")
             .replace(", may_have_run: false, since_restore_ms: 0", "")
+            .replace(", retry_over: None", "")
     })
 }
 

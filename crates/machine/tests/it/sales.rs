@@ -152,3 +152,26 @@ fn a_take_behind_a_waiter_is_only_sold_out_if_too_few_units_are_free() {
     assert_refused(&mut log, take("solo", 1), "InFlight");
     assert_refused(&mut log, take("group", 3), "Held");
 }
+
+#[test]
+fn a_waiter_that_has_lost_its_lock_gets_no_hold() {
+    let mut log = shop();
+    log.run(take("ada", 10));
+    log.run(crate::work::session(SessionId(7)));
+    let lock = call(&mut log, m!(LockAcquireRequest, name: "l", session: 7u64));
+    let Ok(CallReply::LockAcquire(lock)) = lock else { panic!("{lock:?}") };
+    let (token, session) = (Revision(lock.token), SessionId(7));
+    let requires = vec![RequireLock { name: b"l"[..].into(), token, session }];
+    let wait = Some(v1::reserve_request::Wait::WaitMs(DAY_MS));
+    let waiting = v1::ReserveRequest { wait, ..hold("", 1) };
+    log.submit(Txn { requires, ..Txn::of(waiting.into()) }).unwrap();
+    let held = |log: &Log| log.machine.object::<Pool>(NamespaceId::DEFAULT, b"p").unwrap().held;
+
+    let mut kept = log.fork();
+    let mut lost = log.fork();
+    lost.run(Op::SessionEnd { session, token: None });
+    kept.run(give_back("ada", 10, ""));
+    lost.run(give_back("ada", 10, ""));
+
+    assert_eq!((held(&kept), held(&lost)), (1, 0));
+}

@@ -12,7 +12,7 @@ use crate::job_steps::{
 };
 use crate::work::{Log, m};
 
-const MINUTE_MS: u64 = 60_000;
+pub(crate) const MINUTE_MS: u64 = 60_000;
 
 pub(crate) fn pass(log: &mut Log, ms: u64) {
     log.apply(ms, Vec::new());
@@ -65,7 +65,7 @@ pub(crate) fn order() -> v1::IdempotencyBeginRequest {
     m!(IdempotencyBeginRequest, key: "order", on_unknown: OnUnknown::Retry, retention_ms: MINUTE_MS)
 }
 
-fn begin(log: &mut Log, request: v1::IdempotencyBeginRequest) -> Result<Begun, String> {
+pub(crate) fn begin(log: &mut Log, request: v1::IdempotencyBeginRequest) -> Result<Begun, String> {
     match call(log, request)? {
         CallReply::IdempotencyBegin(reply) => Ok(reply.result.unwrap()),
         other => panic!("{other:?}"),
@@ -102,7 +102,7 @@ fn an_attempt_that_nobody_repeats_is_reported_and_kept() {
 fn a_late_retry_needs_no_decision_and_keeps_the_doubt() {
     let mut reported = Log::current();
     crash_in(&mut reported, order());
-    pass(&mut reported, DAY_MS);
+    pass(&mut reported, 60 * MINUTE_MS);
 
     for how in [How::NothingRan(true), How::Retryable(true), How::Unknown(true)] {
         let mut log = reported.fork();
@@ -110,7 +110,7 @@ fn a_late_retry_needs_no_decision_and_keeps_the_doubt() {
         assert!(late.after_unknown && log.machine.unknown_outcomes() == 0);
 
         log.run(m!(IdempotencyFailRequest, key: "order", attempt: late.attempt, how: how));
-        pass(&mut log, DAY_MS);
+        pass(&mut log, 60 * MINUTE_MS);
         assert_eq!(log.machine.unknown_outcomes(), 1);
         assert!(matches!(begin(&mut log, order()), Ok(Begun::Granted(_))));
     }
@@ -195,7 +195,7 @@ fn a_cluster_of_version_1_gets_no_field_that_its_old_members_lack() {
 
 // ---- Dead jobs ----
 
-fn dead_after(work: impl FnOnce(&mut Log, &v1::DeliveredJob)) -> Log {
+pub(crate) fn dead_after(work: impl FnOnce(&mut Log, &v1::DeliveredJob)) -> Log {
     let (mut log, job) = started(3);
     work(&mut log, &job);
     reject(&mut log, &job);

@@ -35,6 +35,8 @@ pub(crate) struct Log {
     pub(crate) wall: WallTime,
     /// The total time without a leader, for the next entries.
     pub(crate) leaderless_ms: u64,
+    /// How many leaders have followed the first.
+    pub(crate) elections: u64,
 }
 
 impl Log {
@@ -63,7 +65,7 @@ impl Log {
             origin,
             txns,
         };
-        let at = Position { index: Index(index), term: Term(1) };
+        let at = Position { index: Index(index), term: Term(1 + self.elections) };
         self.steps.iter_mut().for_each(|steps| steps.push(Step::Entry(at, batch.encode())));
         self.machine.apply(at, batch, &mut self.out).unwrap();
     }
@@ -98,6 +100,7 @@ impl Log {
             machine: load(&snapshot(&mut self.machine, 1 << 20)),
             wall: self.wall,
             leaderless_ms: self.leaderless_ms,
+            elections: self.elections,
             ..Self::default()
         }
     }

@@ -189,6 +189,8 @@ pub struct Member<D: Disk> {
     disk: D,
     config: Config,
     identity: Identity,
+    /// Each backup process of an older release holds a clone while it follows the log.
+    older_backups: std::sync::Arc<()>,
     /// Entries that are skipped at the request of an operator.
     skipped_entries: SkippedEntries,
     /// The last log index at startup. The previous process may have applied the entries up to here,
@@ -299,6 +301,7 @@ impl<D: Disk> Member<D> {
         store.trim(applied, if is_alone { 0 } else { CACHE_BYTES });
 
         Ok(Self {
+            older_backups: Default::default(),
             torn_log: TornLog::read(&mut disk, &store)?,
             raft: Consensus::new(&config, store, applied)?,
             clock: Clock::new(now, config.tick_ms, config.election_ms()),

@@ -1,5 +1,7 @@
 //! The status of a member, for its callers, for operators and for the other members.
 
+use std::sync::Arc;
+
 use super::leading::LeaderState;
 use super::links::Link;
 use super::timers::Timer;
@@ -423,6 +425,7 @@ impl<D: Disk> Member<D> {
             sync_ms: self.disk.sync_ms(),
             record_files: self.records.synced_files(&self.machine),
             history: self.forks.history().epochs().last().copied().into_iter().collect(),
+            has_older_backup: crate::peer::AppendedFlag(self.has_older_backup()),
         };
 
         for peer in self.links.ids() {
@@ -504,6 +507,20 @@ impl<D: Disk> Member<D> {
             stats: link.and_then(Link::stats).cloned(),
             skew_ms: link.map_or(0, Link::skew_ms),
             checksum: self.comparison.disputed_checksum(id),
+            has_older_backup: match link.and_then(Link::stats) {
+                Some(stats) => stats.has_older_backup.0,
+                None => id == self.config.member && self.has_older_backup(),
+            },
         }
+    }
+
+    /// Notes a backup process that can replay the log up to `cluster_version`. If that is older
+    /// than this release's, all members show it until the result is dropped.
+    pub fn note_backup(&self, cluster_version: u16) -> Option<Arc<()>> {
+        (cluster_version < self.config.cluster_version).then(|| self.older_backups.clone())
+    }
+
+    fn has_older_backup(&self) -> bool {
+        Arc::strong_count(&self.older_backups) > 1
     }
 }

@@ -326,6 +326,7 @@ pub struct MemberStats {
     pub memory: Memory,
     pub memory_by_kind: [(&'static str, u64); 10],
     pub unknown_outcomes: u64,
+    pub blocking_outcomes: u64,
     /// The numbers of crashed elections and services.
     pub crashes: [(&'static str, u64); 2],
     /// `None` without a record store.

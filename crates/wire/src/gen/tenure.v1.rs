@@ -779,12 +779,16 @@ pub struct ConfigPublishRequest {
     /// once.
     #[prost(message, optional, tag = "8")]
     pub rollout: ::core::option::Option<ConfigRollout>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigRollbackRequest {
     /// Required. The configuration to roll back.
     #[prost(string, tag = "1")]
@@ -802,12 +806,16 @@ pub struct ConfigRollbackRequest {
     /// condition.
     #[prost(uint64, optional, tag = "5")]
     pub expect_version: ::core::option::Option<u64>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigSetSchemaRequest {
     /// Required. The configuration that the schema applies to. It must already exist.
     #[prost(string, tag = "1")]
@@ -820,6 +828,10 @@ pub struct ConfigSetSchemaRequest {
     /// no condition.
     #[prost(uint64, optional, tag = "3")]
     pub expect_schema: ::core::option::Option<u64>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -836,12 +848,16 @@ pub struct ConfigStageRequest {
     /// Required. The instances that get the candidate from now on.
     #[prost(message, optional, tag = "3")]
     pub rollout: ::core::option::Option<ConfigRollout>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigPromoteRequest {
     /// Required. The configuration that is being rolled out.
     #[prost(string, tag = "1")]
@@ -849,12 +865,16 @@ pub struct ConfigPromoteRequest {
     /// Required. The candidate's version number.
     #[prost(uint64, tag = "2")]
     pub version: u64,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigAbortRequest {
     /// Required. The configuration that is being rolled out.
     #[prost(string, tag = "1")]
@@ -862,12 +882,16 @@ pub struct ConfigAbortRequest {
     /// Required. The candidate's version number.
     #[prost(uint64, tag = "2")]
     pub version: u64,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigDeleteRequest {
     /// Required. The configuration to delete.
     #[prost(string, tag = "1")]
@@ -885,6 +909,10 @@ pub struct ConfigDeleteRequest {
     /// works for a deleted key. INVALID with `author`, `comment` or `expect_version`.
     #[prost(uint64, optional, tag = "5")]
     pub purge_version: ::core::option::Option<u64>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1212,7 +1240,7 @@ pub mod counter_expect {
         Revision(u64),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CounterAddRequest {
     /// Required. The counter to add to: 1 to 1,024 bytes. It is created if necessary.
     #[prost(string, tag = "1")]
@@ -1226,6 +1254,10 @@ pub struct CounterAddRequest {
     /// Fail with CONFLICT if the sum would be above this. Default: the largest 64-bit integer.
     #[prost(int64, optional, tag = "4")]
     pub max: ::core::option::Option<i64>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1239,7 +1271,7 @@ pub struct CounterAddReply {
     #[prost(message, optional, tag = "2")]
     pub counter: ::core::option::Option<Counter>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CounterSetRequest {
     /// Required. The counter to set: 1 to 1,024 bytes. It is created if necessary.
     #[prost(string, tag = "1")]
@@ -1254,6 +1286,10 @@ pub struct CounterSetRequest {
     /// needs the permission to manage the counter.
     #[prost(bool, tag = "4")]
     pub repair: bool,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1267,7 +1303,7 @@ pub struct CounterSetReply {
     #[prost(message, optional, tag = "2")]
     pub counter: ::core::option::Option<Counter>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CounterDeleteRequest {
     /// Required. The counter to delete.
     #[prost(string, tag = "1")]
@@ -1275,6 +1311,10 @@ pub struct CounterDeleteRequest {
     /// Delete the counter only if it is in this state. Default: no condition.
     #[prost(message, optional, tag = "2")]
     pub expect: ::core::option::Option<CounterExpect>,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1345,7 +1385,7 @@ pub struct Sequence {
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SequenceNextRequest {
     /// Required. The sequence to take numbers from: 1 to 1,024 bytes. It is created if necessary.
     #[prost(string, tag = "1")]
@@ -1357,6 +1397,10 @@ pub struct SequenceNextRequest {
     /// ones. Default: no minimum.
     #[prost(uint64, tag = "3")]
     pub at_least: u64,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1723,6 +1767,10 @@ pub struct EnqueueRequest {
     /// little of the reserve, so that its queue can drain. Any other id is ignored.
     #[prost(string, tag = "17")]
     pub parent_job: ::prost::alloc::string::String,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2289,6 +2337,10 @@ pub struct RedriveRequest {
     /// changed. Their new steps run. INVALID with `to` or `backoff`.
     #[prost(bool, tag = "13")]
     pub steps_changed: bool,
+    /// With `ids`: also redrive a job whose handler has used an idempotency record that may have
+    /// expired. That work would then run again.
+    #[prost(bool, tag = "16")]
+    pub force: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2319,6 +2371,10 @@ pub struct SweepReply {
     /// them. Absent if there are none.
     #[prost(uint64, optional, tag = "7")]
     pub overtaken: ::core::option::Option<u64>,
+    /// For Redrive: how many jobs were left alone because an idempotency record that their handler has
+    /// used may have expired. Absent if there are none.
+    #[prost(uint64, optional, tag = "8")]
+    pub expired_records: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeRequest {
@@ -2339,8 +2395,8 @@ pub struct PurgeRequest {
     /// Only these jobs, at most 1,000. Default: all jobs in these states.
     #[prost(string, repeated, tag = "5")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Also delete jobs that would get a cleanup if they were cancelled. They get none. With `remove`,
-    /// also delete dead and unfinished jobs that have a done or unknown step.
+    /// Also delete jobs that would get a cleanup if they were cancelled. They get none. Also delete
+    /// dead and unfinished jobs that have a done or unknown step, or such an idempotency record.
     #[prost(bool, tag = "6")]
     pub force: bool,
     #[prost(string, tag = "14")]
@@ -3128,7 +3184,8 @@ pub struct PoolReturnRequest {
     pub quantity: u64,
     /// The `key` of the sale. NOT_FOUND if it was never confirmed, or is no longer kept. Without
     /// `refund`, `quantity` must be that of the whole sale, and whatever is left of it returns. A
-    /// repeat succeeds, and changes nothing.
+    /// repeat succeeds, and changes nothing. Without a key, only units that belong to no listed sale
+    /// return. In a transaction, those of expired keys may not be known yet.
     #[prost(string, tag = "3")]
     pub key: ::prost::alloc::string::String,
     /// Return only `quantity` units of the sale, once for this id, such as that of a credit note: at
@@ -3146,6 +3203,9 @@ pub struct PoolDeleteRequest {
     /// Required. The pool to delete.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Delete it even if it has confirmed units. A new pool with this name sells them again.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -3385,7 +3445,7 @@ pub struct PoolWaiter {
     #[prost(uint64, tag = "6")]
     pub wait_remaining_ms: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReserveRequest {
     /// Required. The pool to take units from.
     #[prost(string, tag = "1")]
@@ -3426,6 +3486,10 @@ pub struct ReserveRequest {
     /// little of the reserve, so that its queue can drain. Any other id is ignored.
     #[prost(string, tag = "17")]
     pub parent_job: ::prost::alloc::string::String,
+    /// Make the change only if all of these locks are held under these tokens, and otherwise fail with
+    /// FENCED.
+    #[prost(message, repeated, tag = "16")]
+    pub require_locks: ::prost::alloc::vec::Vec<RequireLock>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// Recommended for calls that wait: a retry with the same id finds the same waiter or hold.
@@ -3772,6 +3836,13 @@ pub struct IdempotencyBeginRequest {
     /// an attempt that nobody repeats is not reported, and expires.
     #[prost(bool, tag = "19")]
     pub webhook: bool,
+    /// With RETRY: for how long an unknown outcome may be repeated, counted from the first attempt
+    /// whose outcome is still unknown, including outages: 1,000 ms to 100 years, which means no limit.
+    /// Afterwards the call fails with NEEDS_RECONCILE. A later attempt can only shorten the period.
+    /// Default: 82,800,000 (23 hours), because providers often forget a key after 24 hours, and no
+    /// limit with `webhook`.
+    #[prost(uint64, optional, tag = "20")]
+    pub retry_for_ms: ::core::option::Option<u64>,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
     /// little of the reserve, so that its queue can drain. An interrupted attempt with RETRY is not
     /// reported while that job can run again. Any other id is ignored.
@@ -4033,7 +4104,9 @@ pub mod idempotency_fail_request {
         /// unknown outcome, the record stays abandoned.
         #[prost(bool, tag = "4")]
         Retryable(bool),
-        /// The work failed permanently: later callers get this result.
+        /// The work failed permanently: later callers get this result. If it has the header
+        /// `Error-Type`, its body is an error's message, in which URLs lose their credentials and
+        /// queries.
         #[prost(message, tag = "5")]
         Final(super::IdempotencyResult),
         /// Nothing was done. The record returns to its state before this attempt, and a new key is
@@ -4182,6 +4255,10 @@ pub struct IdempotencyDeleteRequest {
     /// The reason, for the audit log: at most 1,024 bytes.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// Delete only the body and the headers of the result. The key stays used, and later callers get
+    /// RESULT_NOT_RETAINED. CONFLICT if the work has no result, and INVALID for a step of a job.
+    #[prost(bool, tag = "5")]
+    pub only_result: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4273,6 +4350,9 @@ pub struct IdempotencyRecord {
     /// not use it to rule out that a request is still under way.
     #[prost(uint64, optional, tag = "23")]
     pub downtime_ms: ::core::option::Option<u64>,
+    /// True if the policy is RETRY, but its period is over, so that only a decision frees the key.
+    #[prost(bool, optional, tag = "24")]
+    pub retry_over: ::core::option::Option<bool>,
 }
 /// The undecided attempts of a record, before its newest one. Any of them may have done the work.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4336,7 +4416,8 @@ pub struct IdempotencyListRequest {
     #[prost(bool, tag = "3")]
     pub all_scopes: bool,
     /// Only records in this state, as in IdempotencyRecord. A page may be short or empty even
-    /// if more follow: continue while `next` is not empty.
+    /// if more follow: continue while `next` is not empty. With `needs-reconcile`, the records that
+    /// block their callers come first, and then those that a late retry may still repeat.
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
     /// The `next` of the previous page.
@@ -7308,6 +7389,10 @@ pub struct SnapshotFollowRequest {
     /// The name of the caller's backup, whose status the responses then have. Default: none.
     #[prost(string, tag = "2")]
     pub backup: ::prost::alloc::string::String,
+    /// The newest cluster version whose log the caller can replay. While a caller with a lower one
+    /// follows, the upgrade to a version cannot finish. Default: that of an older release.
+    #[prost(uint32, tag = "3")]
+    pub cluster_version: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotFollowReply {

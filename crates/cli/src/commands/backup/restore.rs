@@ -250,7 +250,7 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     let stored = stored_records(&machine);
     let jobs = jobs(&machine);
     let checklist = machine.restore_checklist();
-    let raises_version = config.awaits_resume && machine.cluster_version() < 2;
+    let raises_version = config.awaits_resume && !machine.has(tenure_machine::Feature::RestoreHold);
     // A clone must not be given the addresses of the original.
     let old_voters =
         machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);

@@ -615,7 +615,30 @@ async fn delete_requests(client: &Client, key: String, yes: bool) -> Result<(), 
         return Err(Failure::usage(reason).hint("--yes deletes all of them"));
     }
 
+    // The server would refuse such a record too, but only after the others were deleted.
+    let is_open = |record: &v1::IdempotencyRecord| {
+        !["completed", "failed", "released"].contains(&&*record.state)
+    };
+    let mut records = matching.iter().map(|(record, _)| record);
+    if let Some(open) = records.find(|record| is_open(record) && !is_second_record(record)) {
+        let reason = "the request is running or has an unknown outcome, so nothing was deleted";
+        let hint = format!(
+            "check whether the application did it, then run `{0} gate settle complete {1}` or \
+             `{0} gate settle release {1}`",
+            command_prefix(),
+            operands([&open.key])
+        );
+        return Err(Failure::new(exit::CONFLICT, reason).hint(hint));
+    }
+
     for (record, _) in &matching {
+        // A second record stands for no work of its own, so it needs no person's decision.
+        if is_open(record) {
+            let records = client.idempotent(&record.scope);
+            records.attempt(&record.key, record.attempt).abandon("its key is deleted").await?;
+            records.reconcile(&record.key, record.attempt, Decision::Release).await?;
+        }
+
         let request = v1::IdempotencyDeleteRequest {
             scope: record.scope.clone(),
             key: record.key.clone(),

@@ -20,14 +20,15 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use tenure_client::{Decision, FOREVER, OnUnknown, StoredResult};
+use tenure_client::units::duration_or_forever;
+use tenure_client::{Decision, OnUnknown, StoredResult};
 use tenure_wire::tenure::v1;
 
 use self::output::show_record;
 use self::records::{UnknownFilter, delete_record, list_records, locate, reconcile_all};
 use self::running::once;
 use crate::arguments::zero::ZeroIsAValue;
-use crate::common::{duration, lease, long_duration, one_of, parse_pair, quoted, read_file};
+use crate::common::{duration, lease, one_of, parse_pair, quoted, read_file};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure};
 use crate::output::{ListArgs, show};
@@ -44,7 +45,8 @@ const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, NOTE";
     subcommand_negates_reqs = true,
     group = ArgGroup::new("work").args(["command", "mark_done"]),
     group = ArgGroup::new("options").multiple(true).requires("work").args([
-        "retention", "wait", "quiet", "on_unknown", "by", "ttl", "retry_failures", "any_command",
+        "retention", "output_retention", "wait", "quiet", "on_unknown", "retry_for", "by", "ttl",
+        "retry_failures", "any_command",
     ]),
     override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once \
         get|list|reconcile|reconcile-all|delete ...",
@@ -84,8 +86,11 @@ pub(crate) struct OnceArgs {
     /// again: a duration, or `forever` [default: forever]
     ///
     /// If the key is already done, only a longer time that you set here extends its record.
-    #[arg(long, value_name = "DURATION", value_parser = retention)]
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_forever)]
     retention: Option<Duration>,
+    /// Drop the output this long after the completion; the key stays used [default: with the key]
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_forever)]
+    output_retention: Option<Duration>,
     /// If another run is doing it, wait at most this long for its result
     #[arg(
         long,
@@ -104,6 +109,11 @@ pub(crate) struct OnceArgs {
     /// What the next run does if the outcome of this one is unknown, as after a crash
     #[arg(long, value_parser = on_unknown(), default_value = "ask", value_name = "POLICY")]
     on_unknown: OnUnknown,
+    /// With `retry`: repeat an unknown outcome for at most this long, or `forever` [default: 23h]
+    ///
+    /// Providers often forget a key after 24 hours. Afterwards, someone must decide.
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_forever)]
+    retry_for: Option<Duration>,
     /// Who does it, for people who check later [default: host and process]
     #[arg(long, value_name = "NAME")]
     by: Option<String>,
@@ -192,6 +202,8 @@ enum OnceCommand {
         error: ErrorArgs,
     },
     /// Forget a key, so that its work can run again, under a new key for other systems
+    ///
+    /// An unknown outcome must be decided first, with `tenure once reconcile`.
     #[command(visible_aliases = ["del", "rm"])]
     Delete {
         key: String,
@@ -200,9 +212,12 @@ enum OnceCommand {
         /// Why, for the audit log
         #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
         reason: String,
-        /// Only if this is the newest attempt; required while it is running
+        /// Only if this is the newest attempt
         #[arg(long, value_name = "N")]
         token: Option<u64>,
+        /// Drop only its stored output; the key stays used
+        #[arg(long)]
+        only_output: bool,
     },
 }
 
@@ -323,10 +338,6 @@ fn state() -> impl TypedValueParser<Value = String> {
     one_of(states.map(|(word, meaning)| (word, meaning, word.to_owned())))
 }
 
-fn retention(text: &str) -> Result<Duration, tenure_client::units::ParseError> {
-    if text == "forever" { Ok(FOREVER) } else { long_duration(text) }
-}
-
 /// Runs the user's command once, or a subcommand that inspects or changes idempotency records.
 pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResult {
     let Some(action) = args.action.take() else {
@@ -363,8 +374,16 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
         OnceCommand::ReconcileAll { decision, filter, yes, result, error } => {
             reconcile_all(&client, decision.with(result, error)?, &filter, yes).await
         }
-        OnceCommand::Delete { key, scope, reason, token } => {
-            delete_record(&client, key, scope.scope, reason, token).await
+        OnceCommand::Delete { key, scope, reason, token, only_output } => {
+            let request = v1::IdempotencyDeleteRequest {
+                scope: scope.scope,
+                key,
+                attempt: token,
+                reason,
+                only_result: only_output,
+                ..Default::default()
+            };
+            delete_record(&client, request).await
         }
     }
 }

@@ -10,6 +10,9 @@ use crate::connection::command_prefix;
 use crate::error::{CommandResult, found, optional};
 use crate::output::{format_duration_ms, print_table, show_document, take_latest_response};
 
+/// The states of a record whose work may have been done.
+pub(super) const UNKNOWN_STATES: [&str; 3] = ["needs-reconcile", "abandoned", "skipped"];
+
 /// The key of a record, or for a step, its name and its job.
 pub(super) fn display_name(record: &v1::IdempotencyRecord) -> String {
     let Some(step) = &record.step else { return record.key.clone() };
@@ -67,8 +70,11 @@ pub(super) async fn show_record(records: &Idempotent, key: &str) -> CommandResul
 
 pub(crate) fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
-    if ["needs-reconcile", "abandoned", "skipped"].contains(&&*record.state) {
+    if UNKNOWN_STATES.contains(&&*record.state) {
         out!("outcome unknown: {}", unknown_reason(record));
+        if record.retry_over() {
+            out!("the period of `retry` is over, so someone must decide");
+        }
     } else if let Some(earlier) = &record.earlier {
         let reasons = earlier.reasons.iter().map(|reason| reason_text(reason)).collect();
         out!("an earlier attempt may have done the work: {}", join_reasons(reasons, record));

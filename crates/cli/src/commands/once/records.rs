@@ -10,7 +10,7 @@ use tenure_gate::is_second_record;
 use tenure_wire::tenure::v1;
 
 use super::HEADINGS;
-use super::output::{display_name, row};
+use super::output::{UNKNOWN_STATES, display_name, reconcile_hint, row};
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::find::RecordPages;
 use crate::common::{duration, flag, print_deleted, quoted};
@@ -132,34 +132,31 @@ pub(super) async fn list_records(
 /// Deletes a record, so that its work can run again. A running attempt must be named by its token.
 pub(super) async fn delete_record(
     client: &Client,
-    key: String,
-    mut scope: String,
-    reason: String,
-    token: Option<u64>,
+    mut request: v1::IdempotencyDeleteRequest,
 ) -> CommandResult {
     // Without `--scope`, the key may be that of a job's failed step, which identifies its scope.
-    if scope.is_empty() {
-        scope = scope_of_failed_step(client, &key).await.unwrap_or_default();
+    let key = request.key.clone();
+    if request.scope.is_empty() {
+        request.scope = scope_of_failed_step(client, &key).await.unwrap_or_default();
     }
 
-    if token.is_none()
-        && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
+    let scope = request.scope.clone();
+    if let Some(record) = optional(client.idempotent(&scope).get(&key).await).unwrap_or_default()
         && record.state == "running"
     {
         let reason =
             format!("`{key}` is running, and without its record a second run could overlap it");
-        let hint = format!("wait until it finishes, or add --token {}", record.attempt);
+        let hint = "wait until it finishes, or stop it and decide its outcome";
         return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
     }
 
-    let request = v1::IdempotencyDeleteRequest {
-        scope,
-        key: key.clone(),
-        attempt: token,
-        reason,
-        ..Default::default()
-    };
-    let existed = client.change(request).await?.deleted;
+    let reply = client.change(request).await.map_err(|error| {
+        let state = error.problem().and_then(|problem| problem.facts.get("state"));
+        let is_unknown = state.is_some_and(|state| UNKNOWN_STATES.contains(&state.as_str()));
+        let needs_decision = is_unknown && error.code() == Some(Code::Conflict);
+        Failure::from(error).hint_if(needs_decision.then(|| reconcile_hint(&key, &scope)))
+    });
+    let existed = reply?.deleted;
 
     // A deletion lets work run again, so its scope is never guessed.
     if !existed {

@@ -149,9 +149,11 @@ pub(super) async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     let records = client
         .idempotent(scope)
         .attempt_ttl(args.ttl)
-        .with(args.retention, Idempotent::retention)
+        .with(args.retention, |records, retention| with_retention(records, retention, &args))
         .wait(args.wait)
         .on_unknown(args.on_unknown)
+        .with(args.retry_for, Idempotent::retry_for)
+        .with(std::env::var("TENURE_JOB").ok(), Idempotent::parent_job)
         .note(args.by.clone().unwrap_or_else(default_holder_name));
     if args.command.is_empty() && !args.mark_done {
         return show_record(&records, key).await;
@@ -204,7 +206,15 @@ async fn keeping_new_key(
     args: &OnceArgs,
 ) -> Result<Idempotent, Error> {
     let keeps_key = args.retention.is_none() && is_free(records, key).await?;
-    Ok(records.clone().set_if(keeps_key, |records| records.retention(FOREVER)))
+    Ok(records.clone().set_if(keeps_key, |records| with_retention(records, FOREVER, args)))
+}
+
+/// Keeps the key for `retention`, and its output for as long, unless the user has set less.
+fn with_retention(records: Idempotent, retention: Duration, args: &OnceArgs) -> Idempotent {
+    match args.output_retention {
+        Some(of_output) => records.retention(of_output.min(retention)).key_retention(retention),
+        None => records.retention(retention),
+    }
 }
 
 /// Whether this run may be the one that does the work of a key. If in doubt, it may.
@@ -312,7 +322,9 @@ async fn run_attempt(
 
         let hint = match args.on_unknown {
             OnUnknown::Retry => {
-                "the next run does it again, because of --on-unknown retry".to_owned()
+                "the next run does it again, because of --on-unknown retry, unless the period of \
+                 --retry-for is over by then"
+                    .to_owned()
             }
             OnUnknown::Ask | OnUnknown::Skip => reconcile_hint(key, scope),
         };

@@ -116,7 +116,8 @@ pub(crate) enum QueueCommand {
         /// Delete the jobs in this state instead; repeatable
         #[arg(long, value_parser = PossibleValuesParser::new(job::STATES))]
         state: Vec<String>,
-        /// Delete jobs even if they would miss their cleanups
+        /// Delete jobs even if they would miss their cleanups, or have a step or a `once` that is
+        /// done or may be
         #[arg(long)]
         force: bool,
     },
@@ -124,7 +125,7 @@ pub(crate) enum QueueCommand {
     Delete {
         queue: String,
         /// Delete it even if jobs are running, would miss their cleanups, or are unfinished and
-        /// have a done or unknown step
+        /// have a step or a `once` that is done or may be
         #[arg(long)]
         force: bool,
     },
@@ -353,7 +354,15 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                      ({count}). --include-overtaken runs them after it"
                 );
             }
-            let skipped = total.skipped + total.with_cleanup() + total.overtaken();
+            if let Some(count) = total.expired_records {
+                err!(
+                    "note: jobs whose `once` may have expired, and would run again, were skipped \
+                     ({count}). Check what each has done, and then run `{} job retry JOB --force`",
+                    command_prefix()
+                );
+            }
+            let skipped =
+                total.skipped + total.with_cleanup() + total.overtaken() + total.expired_records();
             show::<v1::SweepReply>(queue, || out!("redriven {}, skipped {skipped}", total.count))
         }
         QueueCommand::Retry { queue, contains, rate } => {
@@ -419,18 +428,21 @@ async fn redrive(
     let mut skipped = 0;
     let mut with_cleanup = 0;
     let mut overtaken = 0;
+    let mut expired_records = 0;
     loop {
         let part = client.change(request.clone()).await?;
         request.before += part.count;
         skipped += part.skipped;
         with_cleanup += part.with_cleanup();
         overtaken += part.overtaken();
+        expired_records += part.expired_records();
         if part.next.is_empty() {
             let all = v1::SweepReply {
                 count: request.before,
                 skipped,
                 with_cleanup: (with_cleanup > 0).then_some(with_cleanup),
                 overtaken: (overtaken > 0).then_some(overtaken),
+                expired_records: (expired_records > 0).then_some(expired_records),
                 ..part
             };
             replace_response(&all);

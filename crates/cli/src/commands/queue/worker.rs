@@ -294,12 +294,13 @@ impl JobRunner {
         let timeout = self.timeout;
 
         // This worker may itself run as the command of an outer job. Do not pass on that job's
-        // headers and trace.
+        // headers and trace. A job is not the work of a lock under which its worker runs.
         let is_nested = std::env::var_os("TENURE_JOB").is_some();
         let mut command = supervise::Command::new(&self.common, &self.command)
             .without_env(|name| {
                 name.starts_with("TENURE_HEADER_")
                     || name.starts_with("TENURE_ENDED_")
+                    || name == crate::connection::fence::VARIABLE
                     || (is_nested && name == "TRACEPARENT")
             })
             .env("TENURE_QUEUE", job.queue())

@@ -419,20 +419,9 @@ fn a_request_whose_record_is_lost_while_it_runs_gets_its_response() {
             serde_json::from_str::<serde_json::Value>(&listed.body)?["records"].as_array().unwrap()
         {
             let [scope, token] = ["scope", "attempt"].map(|field| record[field].as_str().unwrap());
-            ok(
-                &address,
-                &[
-                    "once",
-                    "delete",
-                    "k",
-                    "--scope",
-                    scope,
-                    "--token",
-                    token,
-                    "--reason",
-                    "as by a restore",
-                ],
-            );
+            // This removes the record, as a restore does.
+            let undo = serde_json::json!({"scope": scope, "key": "k", "attempt": token, "nothing_ran": true});
+            ok(&address, &["call", "idempotency:fail", &undo.to_string()]);
         }
         respond(conn, 201, "", "paid")
     });

@@ -9,8 +9,7 @@ use super::Gate;
 use super::app::{App, charge, respond};
 use super::wire::{Connection, request, send_request};
 use crate::common::{
-    Server, TENURE, free_address, isolated, json, metric, ok, run_to_exit, sorted_syncs, tenure,
-    wait_for,
+    Server, TENURE, free_address, isolated, metric, ok, run_to_exit, sorted_syncs, tenure, wait_for,
 };
 
 /// A process that ends with the test.
@@ -264,9 +263,10 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     assert_eq!(tenure(at, &["gate", "get", "fine"]).code, 19);
 
     ok(at, &["gate", "settle", "release", "one"]);
-    let undecided = json(at, &["once", "list", "--state", "needs-reconcile"])["records"].clone();
-    let two = undecided.as_array().unwrap().iter().find(|record| record["key"] == "two").unwrap();
-    ok(at, &["once", "delete", "two", "--scope", two["scope"].as_str().unwrap()]);
+    let refused = tenure(at, &["gate", "delete", "two"]);
+    assert!(refused.code == 10 && refused.err.contains("gate settle release two"), "{refused:?}");
+    ok(at, &["gate", "settle", "release", "two"]);
+    ok(at, &["gate", "delete", "two"]);
     // The work was done, and the operator enters the response that the client should have got.
     ok(at, &["gate", "settle", "complete", "three", "--status", "201", "--body", "receipt 3"]);
     assert_eq!(gate.post("/charge?a=1", "one", "{}"), "201 charge 5");

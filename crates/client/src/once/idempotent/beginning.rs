@@ -42,6 +42,14 @@ impl Idempotent {
             ));
         }
 
+        // A middleware would take the server's refusal for a mistake in its caller's key.
+        let retries = self.request.on_unknown() == OnUnknown::Retry;
+        if self.request.retry_for_ms.is_some_and(|ms| ms < 1_000 || !retries) {
+            return Err(Error::Invalid(
+                "a retry period needs the policy `retry`, and must be at least a second".to_owned(),
+            ));
+        }
+
         loop {
             match (self.try_begin(key).await, settle.take()) {
                 // An earlier attempt has an unknown outcome. Ask `settle` once, and begin again.
@@ -74,7 +82,8 @@ impl Idempotent {
     /// Here and below, the futures of rare branches are boxed. Otherwise each call would allocate
     /// and copy their memory, which is tens of kilobytes.
     async fn try_begin(&self, key: &str) -> Result<BeginOutcome, Error> {
-        let parent_job = if self.is_step() { String::new() } else { parent_job() };
+        let enclosing_job = Some(parent_job()).filter(|id| !id.is_empty() && !self.is_step());
+        let parent_job = enclosing_job.unwrap_or_else(|| self.request.parent_job.clone());
         let begin =
             v1::IdempotencyBeginRequest { key: key.to_owned(), parent_job, ..self.request.clone() };
         if begin.wait_ms == 0 {

@@ -236,9 +236,20 @@ setters! { impl Idempotent;
     /// [`OnUnknown::Retry`] is for work that may be done twice.
     fn on_unknown(it, on_unknown: OnUnknown) { it.request.on_unknown = on_unknown.into() }
 
+    /// For how long [`OnUnknown::Retry`] repeats an unknown outcome, counted from the first attempt
+    /// that has one: 1 second to [`FOREVER`]. Afterwards, a person must decide. The default is 23
+    /// hours, because providers often forget a key after 24, and no limit for a webhook.
+    fn retry_for(it, period: Duration) {
+        it.request.retry_for_ms = Some(millis(period.min(FOREVER)))
+    }
+
     /// Says that the keys are those of a webhook's events, which their provider keeps. With
     /// [`OnUnknown::Retry`], any other attempt is reported if nobody repeats it within 15 minutes.
     fn webhook(it, is_webhook: bool) { it.request.webhook = is_webhook }
+
+    /// Names the job for which another process runs this one.
+    #[doc(hidden)]
+    fn parent_job(it, id: impl Into<String>) { it.request.parent_job = id.into() }
 
     /// Changes the scope.
     fn scope(it, scope: impl Into<String>) { it.request.scope = scope.into() }

@@ -112,6 +112,25 @@ impl NameScope {
     }
 }
 
+/// A lock that another process holds, and under which this one runs.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct InheritedLock {
+    pub cluster: u64,
+    pub namespace: String,
+    pub proof: v1::RequireLock,
+}
+
+impl InheritedLock {
+    pub(crate) fn new(scope: &NameScope, proof: v1::RequireLock) -> Self {
+        Self { cluster: scope.cluster, namespace: scope.namespace.clone(), proof }
+    }
+
+    pub(crate) fn scope(&self) -> NameScope {
+        NameScope { cluster: self.cluster, namespace: self.namespace.clone() }
+    }
+}
+
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
@@ -288,6 +307,10 @@ impl Client {
         self.inner.options.has_explicit_timeout
     }
 
+    pub(crate) fn inherited_locks(&self) -> &[InheritedLock] {
+        &self.inner.options.inherited_locks
+    }
+
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
@@ -321,12 +344,8 @@ impl Client {
         self.change_raw(CallPlan { changes: false, ..self.plan::<Q>() }, request).await
     }
 
-    /// Makes any call of the API that changes something, with a new request id. [`v1`] has the
-    /// requests. A wait that the request asks for is added to the timeout.
-    ///
-    /// # Errors
-    /// [`Error::Unknown`] if the change may have been applied, and the refusals of the call.
-    pub async fn change<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
+    /// [`Client::change`], without the locks of the enclosing work.
+    pub(crate) async fn change_unfenced<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
         let wait = requested_wait(&request);
         if wait.is_zero() {
             self.change_as(&self.request_id()?, self.plan::<Q>(), request).await
@@ -528,14 +547,9 @@ impl Client {
         }
     }
 
-    /// Makes a call by the path of its method, such as `/tenure.v1.Queues/Nack`, with encoded
-    /// messages. For programs that read the description of the API. Adds a request id if the
-    /// call `changes` something, and this client's namespace if it is `namespaced`, unless the
-    /// request has them.
-    ///
-    /// # Errors
-    /// The errors of [`Client::change`] and [`Client::read`].
-    pub async fn call_encoded(
+    /// Sends an encoded request. `changes` says whether it needs a request id, and `namespaced`
+    /// whether it has a namespace.
+    pub(crate) async fn call_encoded_unfenced(
         &self,
         path: &'static str,
         request: &[u8],

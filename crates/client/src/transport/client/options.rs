@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1;
 use tokio_util::sync::CancellationToken;
 
-use super::RETRY_MAX;
+use super::{InheritedLock, RETRY_MAX};
 use crate::transport::credentials::{LoginOptions, Password};
 use crate::transport::declare::setters;
 use crate::transport::pipeline::InProcess;
@@ -29,6 +29,7 @@ pub struct ClientOptions {
     pub(super) login: LoginOptions,
     pub(super) in_process: Option<InProcess>,
     pub(super) uses_renewal_thread: bool,
+    pub(super) inherited_locks: Vec<InheritedLock>,
     /// In a test, a leader's stuck work cancels this token instead of ending the process.
     pub(crate) stuck_work_in_test: Option<CancellationToken>,
 }
@@ -47,6 +48,7 @@ impl Default for ClientOptions {
             login: LoginOptions::default(),
             in_process: None,
             uses_renewal_thread: true,
+            inherited_locks: Vec::new(),
             stuck_work_in_test: None,
         }
     }
@@ -69,6 +71,10 @@ setters! { impl ClientOptions;
 
     /// The namespace for all keys and object names. Empty means `default`.
     fn namespace(it, namespace: impl Into<String>) { it.namespace = namespace.into() }
+
+    /// Fences the client's calls by locks that a parent process holds.
+    #[doc(hidden)]
+    fn inherited_locks(it, locks: Vec<InheritedLock>) { it.inherited_locks = locks }
 
     /// Uses TLS for endpoints that begin with `https://` or have no scheme. Without this setting,
     /// only `https://` endpoints use TLS, with the certificate authorities of the system.

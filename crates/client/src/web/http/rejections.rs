@@ -142,8 +142,14 @@ impl Rejection {
                 refusal.retry_after(crate::once::idempotent::UNDECIDED_DELAY)
             }
             Some(Code::NeedsReconcile) => {
-                let reason = "an earlier request with this key may have done its work: \
-                           someone has to check this, and decide";
+                let is_late = error.problem().is_some_and(|it| it.number("retry_for_ms").is_some());
+                let reason = if is_late {
+                    "an earlier request with this key may have done its work, and it is too late to \
+                     repeat it safely: someone has to check this, and decide"
+                } else {
+                    "an earlier request with this key may have done its work: someone has to check \
+                     this, and decide"
+                };
                 refuse(StatusCode::CONFLICT, "needs-reconcile", Retry::Ask, reason)
             }
             Some(Code::ResultNotRetained) => {

@@ -17,6 +17,7 @@ use crate::entry::record_store::StoreLookup;
 use crate::entry::record_store::StoreOp;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::release::Feature;
 use crate::rules::access::permissions::end_of_prefix;
 use crate::rules::pages::page;
 use crate::state::Machine;
@@ -863,7 +864,7 @@ impl<'a> Caller<'a> {
             name,
             Some(&[name, &[0]].concat()),
         ));
-        if may_take && self.machine.cluster_version >= 2 {
+        if may_take && self.machine.has(Feature::FenceOfTaker) {
             return Ok(());
         }
         self.may(Kind::Locks, Verb::Read, NameSet::One(name))

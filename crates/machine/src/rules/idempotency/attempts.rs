@@ -7,7 +7,7 @@ use tenure_wire::tenure::v1::{self, OnUnknown};
 use v1::IdempotencyBeginRequest as Begin;
 use v1::idempotency_begin_reply::Result as BeginResult;
 
-use super::checks::{encoded_without_body, may_repeat, without_body};
+use super::checks::{encoded_without_body, without_body};
 use super::replies::fenced;
 use super::{RETENTION_DEFAULT_MS, object_name};
 use crate::commit::Commit;
@@ -15,7 +15,8 @@ use crate::entry::command::JobId;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::RuleError;
 use crate::entry::texts;
-use crate::release::NextChange;
+use crate::release::{Feature, NextChange};
+use crate::state::Machine;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
     AttemptPhase, DoneRecord, EarlierAttempts, IdempotencyRecord, ObjectKey, OpenRecord,
@@ -66,7 +67,7 @@ impl Commit<'_> {
         key: &ObjectKey,
         begin: &Begin,
     ) -> Result<(), RuleError> {
-        if begin.parent_job.is_empty() || self.m.cluster_version < 2 {
+        if begin.parent_job.is_empty() || !self.m.has(Feature::ChildKeys) {
             return Ok(());
         }
 
@@ -75,6 +76,34 @@ impl Commit<'_> {
         let retention_ms = begin.retention_ms.unwrap_or(RETENTION_DEFAULT_MS);
         let retention_ms = retention_ms.max(begin.key_retention_ms);
         self.admit_child(&begin.parent_job, &begin.key, retention_ms, first)
+    }
+
+    /// Lets the job whose handler has sent `begin` remember the record: see
+    /// `queues/used_records.rs`.
+    pub(super) fn note_record_of_job(&mut self, begin: &Begin) {
+        let Some(job) = JobId::parse(&begin.parent_job) else { return };
+        let key = self.object_key::<IdempotencyRecord>(&object_name(&begin.scope, &begin.key));
+        let Ok(Some(record)) = self.record(&key) else { return };
+
+        let kept_until = match &record.state {
+            RecordState::Done(done) if done.failed => return,
+            RecordState::Done(done) => record.remembered_until(done.at),
+            RecordState::Open(_) => record.remembered_until(self.m.stamp),
+        };
+        self.add_used_record(job, kept_until);
+    }
+
+    /// Takes that back, because the worker of this attempt reports that it has had no effect. Only
+    /// the report that ends the attempt counts.
+    pub(super) fn note_no_effect_of_job(&mut self, key: &ObjectKey, attempt: u64) {
+        let Some(record) = self.object::<IdempotencyRecord>(key) else { return };
+        if let RecordState::Open(open) = &record.state
+            && record.attempt.0 == attempt
+            && open.phase == AttemptPhase::Running
+            && let Some(job) = open.parent
+        {
+            self.remove_used_record(job);
+        }
     }
 
     /// Extends an idempotency record's retention if `begin` asks for a longer one. Returns whether
@@ -106,9 +135,10 @@ impl Commit<'_> {
 
         let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
         let RecordState::Open(open) = &record.state else { return false };
+        let retries = begin.on_unknown() == OnUnknown::Retry;
         let has_lost_policy = match open.phase {
-            AttemptPhase::Abandoned => !may_repeat(begin),
-            AttemptPhase::NeedsReconcile => self.is_overdue(key, open) && !may_repeat(begin),
+            AttemptPhase::Abandoned => !retries,
+            AttemptPhase::NeedsReconcile => self.is_overdue(key, open) && !retries,
             // A handler that does not say `SKIP` would take the missing value for an empty one.
             AttemptPhase::Skipped => is_step && begin.on_unknown() != OnUnknown::Skip,
             _ => false,
@@ -120,6 +150,7 @@ impl Commit<'_> {
         let open = OpenRecord {
             phase: AttemptPhase::NeedsReconcile,
             on_unknown: OnUnknown::Ask,
+            has_refused_retry: false,
             ..(**open).clone()
         };
         self.put_object(
@@ -253,8 +284,11 @@ impl Commit<'_> {
             follows_unknown,
             earlier,
             report_at: None,
-            parent: JobId::parse(&begin.parent_job).filter(|_| self.m.cluster_version >= 2),
+            parent: JobId::parse(&begin.parent_job).filter(|_| self.m.has(Feature::OverdueRetries)),
             is_webhook: begin.webhook,
+            retry_period: self.m.next_retry_period(previous, begin),
+            has_refused_retry: false,
+            is_droppable: false,
         };
         let record =
             IdempotencyRecord { generation, ..self.next_record(previous, begin, attempt, open) };
@@ -458,6 +492,9 @@ impl Commit<'_> {
 
         let now = self.m.stamp;
         open.phase = phase;
+        open.has_refused_retry = false;
+        open.is_droppable =
+            phase == AttemptPhase::Released && self.m.has(Feature::DroppableReleases);
         open.report_at = self.report_time(key, &open).filter(|_| phase == AttemptPhase::Abandoned);
         if phase == AttemptPhase::Released {
             open.given_up = None;
@@ -470,7 +507,7 @@ impl Commit<'_> {
 
         match phase {
             AttemptPhase::Released => {
-                self.grant_first_attempt(key, |_| true)?;
+                self.grant_first_attempt(key, |_, _| true)?;
             }
             AttemptPhase::Skipped => {
                 let waiters = self.waiting_begins(key);
@@ -480,6 +517,7 @@ impl Commit<'_> {
                 }
             }
             AttemptPhase::Abandoned => {
+                let may_repeat = |m: &Machine, begin: &Begin| m.may_repeat(&record, begin);
                 let is_granted = self.grant_first_attempt(key, may_repeat)?;
                 if !is_granted {
                     self.refuse_waiters(key, &record);
@@ -501,7 +539,7 @@ impl Commit<'_> {
     ) -> Result<(), Rejection> {
         // A refused retry says nothing about the attempt that timed out before it. Released work
         // would be repeated by code that does not say `RETRY`, and a step vanish with its job.
-        let keeps_doubt = is_step(key) || self.m.cluster_version >= 2;
+        let keeps_doubt = is_step(key) || self.m.has(Feature::DoubtOutlastsErrors);
         let mut phase = AttemptPhase::Released;
         if let Some(before) = open.before.as_ref().filter(|_| keeps_doubt)
             && matches!(before.phase, AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile)
@@ -557,7 +595,7 @@ impl Commit<'_> {
         // The key is also free if the old result cannot be found again: it was archived, and an
         // operator has given up the record store meanwhile.
         let Some(first) = first.filter(|_| matches!(self.record(key), Ok(Some(_)))) else {
-            return self.grant_first_attempt(key, |_| true).map(drop);
+            return self.grant_first_attempt(key, |_, _| true).map(drop);
         };
 
         // Waiters that repeat the original request get its result.

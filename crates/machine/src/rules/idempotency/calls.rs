@@ -13,15 +13,17 @@ use v1::idempotency_reconcile_request::Decision;
 use super::attempts::Outcome;
 use super::checks::{
     check_attempt, check_fingerprint, check_lease, check_name, check_note, check_on_unknown,
-    check_result, check_retention, may_repeat, normalize_result, sort_fields,
+    check_result, check_retention, normalize_failure, normalize_result, sort_fields,
 };
-use super::replies::{begin_reply, fenced, needs_reconcile, replay, running};
+use super::replies::{begin_reply, fenced, needs_reconcile, refuse_repeat, replay, running};
+use super::retry_period::check_retry_period;
 use super::{BODY_BYTES, HEADER_BYTES, NOTE_BYTES, RETENTION_MS, object_name};
 use crate::commit::Commit;
 use crate::entry::calls::Call;
 use crate::entry::command::{RecordName, ServerInput};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure};
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::steps::{
     check_ordinary_scope, check_step, lacks_value, mark_missing_value,
@@ -33,19 +35,19 @@ use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
     AttemptPhase, IdempotencyRecord, ObjectKey, OpenRecord, RESULT_RESERVED_BYTES, RecordState,
-    RecordTombstone, Stored, is_step,
+    is_step,
 };
 use crate::tables::waits::Waiter;
 use crate::types::*;
 
-const REASON_BYTES: usize = 1_024;
 /// The longest wait. A caller that has waited longer has usually disconnected.
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 
 impl Rule for Begin {
-    fn clear_version_2_fields(&mut self) {
-        self.inserted = false;
-        self.webhook = false;
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::StepChanges.clear_unless_in(cluster_version, &mut self.inserted);
+        Feature::OverdueRetries.clear_unless_in(cluster_version, &mut self.webhook);
+        Feature::RetryPeriod.clear_unless_in(cluster_version, &mut self.retry_for_ms);
     }
 
     fn normalize(&mut self) -> Result<(), RuleError> {
@@ -63,6 +65,7 @@ impl Rule for Begin {
         check_note(&self.note)?;
         ensure(self.wait_ms <= WAIT_MS, "wait_ms", "a wait can last at most a day")?;
         check_on_unknown(self.on_unknown)?;
+        check_retry_period(self)?;
         ensure(
             self.waiter.len() <= 64,
             "waiter",
@@ -121,11 +124,14 @@ impl Rule for Begin {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
-        if self.job_id.is_empty() {
-            return run_begin(self, commit);
+        if !self.job_id.is_empty() {
+            let step = commit.add_step(self)?;
+            return run_begin(&step, commit);
         }
-        let step = commit.add_step(self)?;
-        run_begin(&step, commit)
+
+        let reply = run_begin(self, commit)?;
+        commit.note_record_of_job(self);
+        Ok(reply)
     }
 }
 
@@ -149,7 +155,8 @@ fn run_begin(
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
     commit.admit_child_record(&key, begin)?;
     let is_extended = commit.extend_retention(&key, begin);
-    let is_escalated = commit.escalate_unknown(&key, begin);
+    let is_escalated =
+        commit.escalate_unknown(&key, begin) || commit.report_missed_period(&key, begin);
     commit.keeps_changes |= (is_extended || is_escalated) && commit.alone;
 
     let now = commit.m.stamp;
@@ -193,9 +200,9 @@ fn run_begin(
 
         // The last attempt has left no result. `Abandoned` means that its outcome is unknown, and
         // `Released` that it has failed and may be tried again.
-        AttemptPhase::NeedsReconcile => Err(needs_reconcile(&begin.key, &record, now)),
-        AttemptPhase::Abandoned if !may_repeat(begin) => {
-            Err(needs_reconcile(&begin.key, &record, now))
+        AttemptPhase::NeedsReconcile => Err(refuse_repeat(begin, &record, commit.m)),
+        AttemptPhase::Abandoned if !commit.m.may_repeat(&record, begin) => {
+            Err(refuse_repeat(begin, &record, commit.m))
         }
         AttemptPhase::Abandoned | AttemptPhase::Released => {
             reply(BeginResult::Granted(commit.grant_attempt(&key, begin)?))
@@ -257,6 +264,7 @@ impl Rule for v1::IdempotencyOnceRequest {
             Some(record) if already_done => check_replayable(&self.key, record, commit.m)?,
             _ => commit.store_finished(&key, &begin, self.result.as_ref())?,
         }
+        commit.note_record_of_job(&begin);
 
         let record = &*commit.record(&key)?.expect("it exists or was just stored");
         commit.charge_archived_result(record);
@@ -297,53 +305,8 @@ fn check_replayable(
         RecordState::Open(open) => match open.phase {
             AttemptPhase::Skipped => Ok(()),
             AttemptPhase::Running => Err(running(key, record, now)),
-            _ => Err(needs_reconcile(key, record, now)),
+            _ => Err(needs_reconcile(key, record, now, None)),
         },
-    }
-}
-
-impl Rule for v1::IdempotencyDeleteRequest {
-    const ONLY_FINALIZES: bool = true;
-
-    fn normalize(&mut self) -> Result<(), RuleError> {
-        sort_fields(&mut self.key);
-        remove_url_secrets(&mut self.reason);
-        Ok(())
-    }
-
-    fn check(&self) -> Result<(), RuleError> {
-        check_name(&self.scope, &self.key)?;
-        check_token("attempt", self.attempt)?;
-        ensure(self.reason.len() <= REASON_BYTES, "reason", "a reason can have at most 1,024 bytes")
-    }
-
-    /// Deletes a record, so that its work can run again. The first waiter gets the new attempt.
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyDeleteReply, Rejection> {
-        let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let Some(record) = commit.record(&key)? else {
-            return Ok(v1::IdempotencyDeleteReply::default());
-        };
-        if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
-            return Err(fenced(&self.key, attempt, Some(&record), commit.m.stamp));
-        }
-
-        commit.check_not_read_by_cleanup(&self.key, &record)?;
-
-        // The tombstone gives the next attempt a new effect key. With the old one, other systems
-        // would take the work for a repeat.
-        let now = commit.m.stamp;
-        let tombstone = RecordTombstone {
-            generation: record.attempt,
-            until: record.remembered_until(now),
-            unused_since: Some(now),
-        };
-        commit
-            .set_object_silently(&key.sibling::<RecordTombstone>(), Some(tombstone.into_object()));
-
-        commit.wake_job_of_step(&key);
-        commit.erase_record(&key);
-        commit.grant_first_attempt(&key, |_| true)?;
-        Ok(v1::IdempotencyDeleteReply { deleted: true, ..Default::default() })
     }
 }
 
@@ -381,6 +344,7 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
 
         let owner = open.job.as_ref().map(|owner| owner.id);
         open.phase = AttemptPhase::Running;
+        open.has_refused_retry = false;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
         if let Some(Ok(policy)) = self.on_unknown.map(OnUnknown::try_from) {
             open.on_unknown = policy;
@@ -437,7 +401,7 @@ impl Rule for v1::IdempotencyFailRequest {
         self.reason = self.reason[..self.reason.floor_char_boundary(NOTE_BYTES)]
             .replace(char::is_control, " ");
         if let Some(How::Final(result)) = &mut self.how {
-            normalize_result("final", result)
+            normalize_failure("final", result)
         } else {
             Ok(())
         }
@@ -466,6 +430,10 @@ impl Rule for v1::IdempotencyFailRequest {
     /// outcome.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyFailReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
+        if !matches!(self.how, Some(How::Unknown(_))) {
+            commit.note_no_effect_of_job(&key, self.attempt);
+        }
+
         if let Some(How::Final(result)) = &self.how {
             let stored =
                 commit.finish_attempt(&key, &self.key, self.attempt, Outcome::Failed, result)?;
@@ -551,7 +519,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 mark_missing_value(&self.scope, result);
                 normalize_result("complete", result)
             }
-            Some(Decision::Fail(result)) => normalize_result("fail", result),
+            Some(Decision::Fail(result)) => normalize_failure("fail", result),
             Some(Decision::Release(_)) | None => Ok(()),
         }
     }

@@ -6,10 +6,13 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use tenure_wire::tenure::v1::{self, OnUnknown};
-use v1::IdempotencyBeginRequest as Begin;
 
 use super::{BODY_BYTES, HEADER_BYTES, NOTE_BYTES, RETENTION_MS};
 use crate::entry::rule_error::{RuleError, ensure};
+use crate::rules::reasons::remove_url_secrets;
+
+/// Marks a result as a declared failure.
+const ERROR_TYPE_HEADER: &str = "Error-Type";
 
 /// The maximum number of headers in a result: as many as an HTTP server may send.
 const HEADERS: usize = 1_000;
@@ -144,8 +147,17 @@ pub(super) fn encoded_without_body(result: &v1::IdempotencyResult) -> Arc<[u8]> 
     without_body(result).encode_to_vec().into()
 }
 
-pub(super) fn may_repeat(begin: &Begin) -> bool {
-    begin.on_unknown() == OnUnknown::Retry
+/// Also removes the secrets of URLs from a declared failure, whose body is the message of an error.
+/// Any other result, such as an HTTP response, is replayed byte for byte.
+pub(super) fn normalize_failure(
+    field: &str,
+    result: &mut v1::IdempotencyResult,
+) -> Result<(), RuleError> {
+    normalize_result(field, result)?;
+    if result.headers.iter().any(|header| header.name == ERROR_TYPE_HEADER) {
+        remove_url_secrets(&mut result.body);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

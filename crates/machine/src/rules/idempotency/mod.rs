@@ -25,7 +25,8 @@
 //! record is reconciled, `RETRY` gives the next caller that also sets `RETRY` a new attempt, and
 //! `SKIP` counts the work as done, unless its worker has reported an error: that needs a decision
 //! too. Until a new attempt or a result replaces the old attempt, it can still complete, or report
-//! that nothing ran. If no retry comes, `overdue.rs` reports the attempt.
+//! that nothing ran. If no retry comes, `overdue.rs` reports the attempt. `retry_period.rs` says
+//! when a retry comes too late.
 //!
 //! Each later grant says that it comes after an unknown outcome, until someone decides that
 //! outcome. An attempt that did nothing neither raises that doubt nor ends it. The record keeps the
@@ -64,8 +65,11 @@
 mod attempts;
 mod calls;
 mod checks;
+mod deletion;
 mod record;
 mod replies;
+mod retry_period;
+mod undecided;
 mod waiters;
 
 use std::borrow::Cow;
@@ -177,6 +181,7 @@ impl Machine {
         } else {
             message.since_ms = since_ms;
         }
+        message.retry_over = self.is_retry_over(record).then_some(true);
         match record.archived() {
             Some(_) => v1::IdempotencyRecord { fingerprint: None, ..message },
             None => v1::IdempotencyRecord { effect_key: record.effect_key(key, self), ..message },

@@ -168,6 +168,7 @@ impl IdempotencyRecord {
         let RecordState::Open(open) = &mut self.state else { return self };
         if open.on_unknown == OnUnknown::Retry {
             open.on_unknown = OnUnknown::Ask;
+            open.has_refused_retry = false;
         }
 
         let earlier_phase = open.before.as_mut().map(|before| &mut before.phase);

@@ -5,7 +5,7 @@ use v1::IdempotencyBeginRequest as Begin;
 use v1::idempotency_begin_reply::Result as BeginResult;
 
 use crate::entry::reply::Rejection;
-use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, duration_in_words};
 use crate::entry::texts;
 use crate::state::Machine;
 use crate::tables::schema::{DoneRecord, IdempotencyRecord};
@@ -81,7 +81,22 @@ pub(crate) fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Re
     refusal.retry_after(record.in_flight(now).retry_after_ms).into()
 }
 
-pub(super) fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
+/// The refusal of a caller that meets an unknown outcome, and may not repeat it.
+pub(super) fn refuse_repeat(
+    begin: &Begin,
+    record: &IdempotencyRecord,
+    machine: &Machine,
+) -> Rejection {
+    needs_reconcile(&begin.key, record, machine.stamp, machine.missed_period_ms(record, begin))
+}
+
+/// `missed_period_ms` is the period of `RETRY`, if its end is why the work needs a decision.
+pub(super) fn needs_reconcile(
+    key: &str,
+    record: &IdempotencyRecord,
+    now: LogTime,
+    missed_period_ms: Option<u64>,
+) -> Rejection {
     let cause = record
         .unknown_reason()
         .map_or("died or lost contact,".to_owned(), |reason| format!("failed ({reason}),"));
@@ -90,8 +105,16 @@ pub(super) fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTim
     } else {
         "may have done its work"
     };
+    let lateness = missed_period_ms.map_or(String::new(), |ms| {
+        let period = duration_in_words(ms);
+        format!(
+            ". `retry` has ended after {period}, so as not to repeat work whose key the provider \
+             has forgotten"
+        )
+    });
     let message = format!(
-        "attempt {} of {} {cause} and {doubt}: check whether it did, then decide with reconcile",
+        "attempt {} of {} {cause} and {doubt}: check whether it did, then decide with \
+         reconcile{lateness}",
         record.number,
         record.title(key)
     );
@@ -99,6 +122,9 @@ pub(super) fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTim
         record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, message), key, now);
     if let Some(reason) = record.unknown_reason() {
         refusal = refusal.fact("reason", reason);
+    }
+    if let Some(ms) = missed_period_ms {
+        refusal = refusal.fact("retry_for_ms", ms);
     }
     refusal.into()
 }

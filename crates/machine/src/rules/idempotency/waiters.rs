@@ -4,12 +4,13 @@ use tenure_wire::tenure::v1;
 use v1::IdempotencyBeginRequest as Begin;
 use v1::idempotency_begin_reply::Result as BeginResult;
 
-use super::replies::{begin_reply, needs_reconcile, replay};
+use super::replies::{begin_reply, refuse_repeat, replay};
 use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::Limit;
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::state::Machine;
 use crate::tables::locks::OwnerKey;
 use crate::tables::schema::{DoneRecord, IdempotencyRecord, ObjectKey, RecordState};
 use crate::tables::waits::{Waiter, WaiterNumber};
@@ -80,7 +81,8 @@ impl Commit<'_> {
     /// Ends all waits for a record with the error that asks for a decision.
     pub(super) fn refuse_waiters(&mut self, key: &ObjectKey, record: &IdempotencyRecord) {
         for (number, begin) in self.waiting_begins(key) {
-            self.end_begin(number, &begin, Err(needs_reconcile(&begin.key, record, self.m.stamp)));
+            self.report_missed_period(key, &begin);
+            self.end_begin(number, &begin, Err(refuse_repeat(&begin, record, self.m)));
         }
     }
 
@@ -142,14 +144,14 @@ impl Commit<'_> {
     pub(super) fn grant_first_attempt(
         &mut self,
         key: &ObjectKey,
-        may: fn(&Begin) -> bool,
+        may: impl Fn(&Machine, &Begin) -> bool,
     ) -> Result<bool, Rejection> {
         let first = self
             .m
             .waits
             .queue(key)
             .filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)))
-            .find(|(_, begin)| may(begin));
+            .find(|(_, begin)| may(self.m, begin));
         let Some((number, begin)) = first else { return Ok(false) };
         let begin = begin.clone();
 

@@ -11,6 +11,7 @@ use crate::entry::command::JobId;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::finish::{JobOutcome, move_reply, truncate};
 use crate::rules::queues::job::{DELAY_MAX_MS, after_job, check_queue_name, job_id, state_index};
@@ -101,7 +102,7 @@ impl Commit<'_> {
     fn reason_to_keep<'a>(&self, reason: &'a str) -> Option<&'a str> {
         let reason = truncate(reason);
         let fits = self.m.has_capacity(self.txn.namespace, Tier::Request, reason.len() as u64);
-        (self.m.cluster_version >= 2 && !reason.is_empty() && fits).then_some(reason)
+        (self.m.has(Feature::CancelReasons) && !reason.is_empty() && fits).then_some(reason)
     }
 }
 
@@ -141,6 +142,7 @@ struct RedriveTally {
     skipped: u64,
     with_cleanup: u64,
     overtaken: u64,
+    expired_records: u64,
     /// The groups in which a job may have become ready.
     groups: BTreeSet<Arc<str>>,
     /// The first job that had the merge key of a dead one.
@@ -165,11 +167,12 @@ impl RedriveTally {
 
 impl Rule for v1::RedriveRequest {
     fn since(&self) -> u16 {
-        if self.steps_changed { 2 } else { 1 }
+        Feature::StepChanges.version_if(self.steps_changed)
     }
 
-    fn clear_version_2_fields(&mut self) {
-        self.include_overtaken = false;
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::OvertakenJobs.clear_unless_in(cluster_version, &mut self.include_overtaken);
+        Feature::OnceOfJobs.clear_unless_in(cluster_version, &mut self.force);
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -192,6 +195,8 @@ impl Rule for v1::RedriveRequest {
             "rate",
             "a rate must be greater than zero: leave it out to redrive all at once",
         )?;
+        let reason = "check each job's work before you force it, and name the job in `ids`";
+        ensure(!self.force || !self.ids.is_empty(), "force", reason)?;
         ensure(self.group.len() <= KEY_MAX, "group", "it can have at most 512 bytes")?;
         self.ids.iter().try_for_each(|id| job_id("ids", id).map(drop))?;
         after_job(&self.after).map(drop)
@@ -244,6 +249,14 @@ impl Rule for v1::RedriveRequest {
                 continue;
             }
 
+            if job.may_have_expired_records(commit.m.stamp) {
+                if !self.force {
+                    tally.expired_records += 1;
+                    continue;
+                }
+                job.accept_expired_records();
+            }
+
             let has_missed_value = job.has_died_of_unread_value();
             if has_missed_value && is_reviewed {
                 job.waive_missed_values();
@@ -274,7 +287,9 @@ impl Rule for v1::RedriveRequest {
         let key_holder = tally.key_holder.map_or_else(String::new, |id| id.to_string());
         let reply = sweep_reply(tally.count, tally.with_cleanup, next);
         let overtaken = (tally.overtaken > 0).then_some(tally.overtaken);
-        Ok(v1::SweepReply { key_holder, overtaken, skipped: tally.skipped, ..reply })
+        let expired_records = (tally.expired_records > 0).then_some(tally.expired_records);
+        let skipped = tally.skipped;
+        Ok(v1::SweepReply { key_holder, overtaken, expired_records, skipped, ..reply })
     }
 }
 
@@ -545,8 +560,9 @@ impl Rule for v1::PurgeRequest {
 
         // A deletion of many calls should be refused before it has deleted anything.
         let mut endangered = Vec::new();
-        let is_guarded = self.remove && !self.force && commit.m.cluster_version >= 2;
-        if is_guarded && self.ids.is_empty() {
+        let guard = if self.remove { Feature::DeadJobsStay } else { Feature::GuardedDeletions };
+        let is_guarded = !self.force && commit.m.has(guard);
+        if is_guarded && self.remove && self.ids.is_empty() {
             endangered.extend(queued.unfinished_halfway().take(SWEPT_MAX));
             endangered.extend(queued.of_state(DEAD, None).take(SWEPT_MAX));
         }

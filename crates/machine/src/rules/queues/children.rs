@@ -14,6 +14,7 @@ use std::sync::Arc;
 use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::RuleError;
+use crate::release::Feature;
 use crate::tables::schema::{DONE, IdempotencyRecord, Job, ObjectKey, RecordTombstone, Stored};
 use crate::types::Revision;
 
@@ -29,7 +30,7 @@ impl Commit<'_> {
         retention_ms: u64,
         first: Option<Revision>,
     ) -> Result<(), RuleError> {
-        if self.m.cluster_version < 2 || key.len() < EFFECT_KEY_BYTES {
+        if !self.m.has(Feature::ChildKeys) || key.len() < EFFECT_KEY_BYTES {
             return Ok(());
         }
         let Some(id) = JobId::parse(parent_job) else { return Ok(()) };

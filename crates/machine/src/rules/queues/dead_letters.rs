@@ -1,9 +1,9 @@
 //! Dead letters that need care: those that have had an effect, and those that were overtaken.
 //!
-//! A dead job with a done or unknown step is evidence of half-finished work, such as a charge
-//! without an order. So it *stays* until someone retries, cancels or deletes it, unless its cleanup
-//! is done or its queue sets a retention itself. It keeps its deadline, at which the job and its
-//! key are renewed, so a later decision or setting still lets it expire.
+//! A dead job with a done or unknown step or `once` is evidence of half-finished work, such as a
+//! charge without an order. So it *stays* until someone retries, cancels or deletes it, unless its
+//! cleanup is done or its queue sets a retention itself. It keeps its deadline, at which the job
+//! and its key are renewed, so a later decision or setting still lets it expire.
 //!
 //! A dead job is *overtaken* if a later job of its group is done or under way. A redrive would run
 //! it after that job, and might undo its work with older data.
@@ -16,6 +16,7 @@ use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::RuleError;
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::state::Machine;
 use crate::tables::queue_settings::default_settings;
 use crate::tables::schema::{CLEANED_UP, DEAD, Job, JobEnd, JobState, ObjectKey, Queue};
@@ -28,7 +29,8 @@ pub(super) const STATES_WITH_EFFECT: [&str; 5] =
     ["completed", "skipped", "running", "abandoned", "needs-reconcile"];
 
 impl Machine {
-    /// Whether a job has a done or unknown step. A cleanup also answers for the job before it.
+    /// Whether a job has a done or unknown step or `once`. A cleanup also answers for the job
+    /// before it.
     pub(super) fn has_had_effect(&self, job_key: &ObjectKey, job: &Job) -> bool {
         let records = self.step_records(job_key, job);
         let of_records = records.iter().filter_map(|(_, step)| step.state_at(self.stamp));
@@ -36,7 +38,8 @@ impl Machine {
         let mut states = of_records.chain(summaries.map(|step| &*step.state));
 
         let ended = self.job_before_cleanup(job_key.namespace(), job);
-        states.any(|state| STATES_WITH_EFFECT.contains(&state))
+        job.used_records().is_some()
+            || states.any(|state| STATES_WITH_EFFECT.contains(&state))
             || ended.is_some_and(|(key, ended)| self.has_had_effect(&key, ended))
     }
 
@@ -46,7 +49,7 @@ impl Machine {
         let queue = self.objects.indexes.jobs.name(job.queue).and_then(|key| self.objects.get(key));
         let is_late_success = *end.reason == *texts::SUCCEEDED_TOO_LATE;
 
-        self.cluster_version >= 2
+        self.has(Feature::DeadJobsStay)
             && !queue.is_some_and(Queue::has_own_dead_retention)
             && (is_late_success || self.has_had_effect(job_key, job))
     }
@@ -55,10 +58,17 @@ impl Machine {
     /// because a caller that writes the settings back would make every dead job expire.
     pub(super) fn shown_settings(&self, queue: &Queue) -> v1::QueueSettings {
         let mut settings = queue.settings.clone();
-        if self.cluster_version >= 2 && !queue.has_own_dead_retention() {
+        if self.has(Feature::DeadJobsStay) && !queue.has_own_dead_retention() {
             settings.dead_retention_ms = None;
         }
         settings
+    }
+}
+
+impl Job {
+    /// Whether the job is unfinished, or dead.
+    pub(super) fn can_run_again(&self) -> bool {
+        self.state.finished().is_none() || self.state.index() == DEAD
     }
 }
 
@@ -87,7 +97,7 @@ impl Commit<'_> {
         self.put_object(job_key, job);
     }
 
-    /// Refuses to delete a queue if one of these jobs has had an effect, and has not finished.
+    /// Refuses a deletion if one of these jobs has had an effect, and has not finished.
     pub(super) fn check_no_effect_is_forgotten(
         &mut self,
         ids: impl IntoIterator<Item = JobId>,
@@ -97,11 +107,10 @@ impl Commit<'_> {
             let Some(job) = self.object::<Job>(&job_key) else { continue };
             self.meter.charge_reads((1 + job.step_count()) as _);
 
-            let is_open = job.state.finished().is_none() || job.state.index() == DEAD;
-            if is_open && self.m.has_had_effect(&job_key, job) {
+            if job.can_run_again() && self.m.has_had_effect(&job_key, job) {
                 let reason = format!(
-                    "job {id} is {}, and has a step that is done or may be: retry such jobs, \
-                     cancel them with `tenure queue cancel`, or force the deletion",
+                    "job {id} is {}, and has a step or a `once` that is done or may be: retry such \
+                     jobs, cancel them with `tenure queue cancel`, or force the deletion",
                     job.state.name()
                 );
                 return Err(RuleError::conflict(&id.to_string(), reason).fact("job", id));
@@ -113,7 +122,7 @@ impl Commit<'_> {
     /// Marks the dead jobs that a job has overtaken by its success.
     pub(super) fn mark_overtaken(&mut self, queue: &ObjectKey, id: JobId, job: &Job) {
         let group = job.group().and_then(|name| self.jobs_of_queue(job.queue)?.group(name));
-        let Some(group) = group.filter(|_| self.m.cluster_version >= 2) else { return };
+        let Some(group) = group.filter(|_| self.m.has(Feature::OvertakenJobs)) else { return };
 
         let overtaken: Vec<_> = group.unmarked_dead_before(id).take(MARKED_MAX).collect();
         for id in overtaken {
@@ -128,6 +137,6 @@ impl Commit<'_> {
 
     pub(super) fn was_overtaken(&self, id: JobId, job: &Job) -> bool {
         let group = job.group().and_then(|name| self.jobs_of_queue(job.queue)?.group(name));
-        self.m.cluster_version >= 2 && group.is_some_and(|group| group.has_overtaken(id))
+        self.m.has(Feature::OvertakenJobs) && group.is_some_and(|group| group.has_overtaken(id))
     }
 }

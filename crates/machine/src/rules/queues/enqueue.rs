@@ -8,6 +8,7 @@ use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{
     DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl,
@@ -286,7 +287,7 @@ impl Commit<'_> {
         // A job that was cancelled before its first delivery has done nothing, so its key is free.
         // But while writes are known to be lost, an operator cancels the jobs that have run in
         // them.
-        let is_rolled_back = self.m.cluster_version() >= 2 && self.m.is_rolled_back();
+        let is_rolled_back = self.m.has(Feature::KeysAfterRollback) && self.m.is_rolled_back();
         let may_have_run = self.m.awaits_resume() || is_rolled_back;
         if state == CANCELLED && job.can_free_key() && !may_have_run {
             self.set_record(&key.record_key(namespace), None);

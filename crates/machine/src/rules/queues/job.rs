@@ -60,6 +60,7 @@ impl JobOptions {
             cleanup: None,
             dropped_values: Vec::new(),
             child_retention_ms: 0,
+            used_records: None,
         };
         (options != Self::default()).then(|| Arc::new(options))
     }

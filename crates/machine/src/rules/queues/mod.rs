@@ -75,4 +75,5 @@ mod settings;
 mod step_changes;
 mod step_outcomes;
 pub(super) mod steps;
+mod used_records;
 mod waits;

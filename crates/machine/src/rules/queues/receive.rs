@@ -12,6 +12,7 @@ use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::{JobId, Limit};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{
     JOBS_PER_CALL, check_group, check_queue_name, check_visibility, group_wait_key, max_attempts,
@@ -444,7 +445,11 @@ impl Commit<'_> {
             late: None,
             reserve_used: 0,
             cancel_reason: Box::default(),
-            unreplayed: if self.m.cluster_version >= 2 { job.required_steps() } else { Vec::new() },
+            unreplayed: if self.m.has(Feature::StepChanges) {
+                job.required_steps()
+            } else {
+                Vec::new()
+            },
             call,
         };
 

@@ -12,6 +12,7 @@ use tenure_wire::tenure::v1;
 use crate::commit::Commit;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::check_queue_name;
 use crate::tables::queue_settings::{MINUTE_MS, check_settings, default_settings};
@@ -90,7 +91,7 @@ impl Rule for v1::QueueConfigureRequest {
         let changes = self.settings.clone().unwrap_or_default();
         merge_settings(&mut queue.settings, &changes);
         if let Some(retention_ms) = changes.dead_retention_ms
-            && commit.m.cluster_version >= 2
+            && commit.m.has(Feature::DeadJobsStay)
         {
             queue.sets_dead_retention = retention_ms > 0;
             if retention_ms == 0 {

@@ -17,6 +17,7 @@ use crate::entry::command::{JobId, Receipt, RecordName};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::idempotency::{RETENTION_DEFAULT_MS, running};
 use crate::rules::queues::steps::{
@@ -177,7 +178,7 @@ impl Commit<'_> {
     /// handler that rejects its work knows that it has done nothing.
     fn end_of_stepless_failure(&self, ended: &EndedJob) -> Option<LogTime> {
         let job = self.object::<Job>(&ended.id.key(self.txn.namespace))?;
-        if self.m.cluster_version < 2 || ended.begun_steps > 0 {
+        if !self.m.has(Feature::SteplessFailures) || ended.begun_steps > 0 {
             return None;
         }
 
@@ -226,6 +227,9 @@ impl Commit<'_> {
             report_at: None,
             parent: None,
             is_webhook: false,
+            retry_period: None,
+            has_refused_retry: false,
+            is_droppable: false,
         }
     }
 

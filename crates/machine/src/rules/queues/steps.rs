@@ -10,7 +10,8 @@
 //! its policy was `RETRY`.
 //!
 //! While a job is dead, its interrupted `RETRY` steps are *stranded*: they are reported as needing
-//! a decision, but keep their policy. If the job is retried, it repeats them without one.
+//! a decision, but keep their policy. If the job is retried, it repeats them without one, within
+//! the period of `RETRY`.
 //!
 //! A worker that meets a running or unknown step releases the job. The step's end wakes it.
 
@@ -21,6 +22,7 @@ use tenure_wire::tenure::v1::{self, IdempotencyBeginRequest as Begin, OnUnknown}
 use crate::commit::Commit;
 use crate::entry::command::{JobId, Receipt, RecordName};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::release::Feature;
 use crate::rules::idempotency::{RETENTION_DEFAULT_MS, RETENTION_MS};
 use crate::rules::queues::finish::fenced;
 use crate::rules::reads::QueryContext;
@@ -169,7 +171,7 @@ impl Machine {
     /// The names of the steps that need a decision, or will if their worker has died.
     pub(super) fn unknown_steps(&self, job_key: &ObjectKey, job: &Job) -> Vec<String> {
         let is_unknown = |open: &OpenRecord| match open.phase {
-            AttemptPhase::NeedsReconcile => !is_stranded(open),
+            AttemptPhase::NeedsReconcile => !open.is_abandoned_retry(),
             AttemptPhase::Running => open.on_unknown == OnUnknown::Ask,
             _ => false,
         };
@@ -268,7 +270,7 @@ impl IdempotencyRecord {
 impl StepSummary {
     fn of(name: &RecordName, record: &IdempotencyRecord, machine: &Machine) -> Self {
         let error = match &record.state {
-            RecordState::Done(done) if done.failed && machine.cluster_version >= 2 => {
+            RecordState::Done(done) if done.failed && machine.has(Feature::StepErrors) => {
                 let message = done.stored_result().body;
                 message[..message.floor_char_boundary(ERROR_BYTES_MAX)].into()
             }
@@ -302,11 +304,6 @@ pub(super) fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
     if let RecordState::Open(open) = &record.state { Some(open) } else { None }
 }
 
-/// Whether a step only needs a decision because its job has died.
-fn is_stranded(step: &OpenRecord) -> bool {
-    step.phase == AttemptPhase::NeedsReconcile && step.on_unknown == OnUnknown::Retry
-}
-
 /// Whether a step counts as having had no effect, although the worker of one of its attempts may
 /// still report a success. Someone has decided for that attempt, or a repeat has failed.
 pub(super) fn may_be_disproved(record: &IdempotencyRecord) -> bool {
@@ -337,7 +334,7 @@ impl Commit<'_> {
 
         if job.has_step(name) {
             // The job runs again, so the step's policy applies again.
-            if self.object(&record_key).and_then(open).is_some_and(is_stranded) {
+            if self.object(&record_key).and_then(open).is_some_and(OpenRecord::is_abandoned_retry) {
                 self.set_step_phase(&record_key, AttemptPhase::Abandoned);
             }
 

@@ -26,6 +26,7 @@ use crate::entry::command::{JobId, Receipt};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{DELAY_MAX_MS, PAYLOAD_START_BYTES};
 use crate::rules::queues::selector::JobSelector;
@@ -49,8 +50,8 @@ fn check_name(name: &str) -> Result<(), RuleError> {
 // ---- The handler's half ----
 
 impl Rule for v1::JobWaitRequest {
-    fn clear_version_2_fields(&mut self) {
-        self.resume_only = false;
+    fn clear_newer_fields(&mut self, cluster_version: u16) {
+        Feature::ResumeOnlyWaits.clear_unless_in(cluster_version, &mut self.resume_only);
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -176,7 +177,7 @@ impl Commit<'_> {
             sent: self.m.stamp,
         };
         let fits = self.m.has_capacity(self.txn.namespace, Tier::Data, dropped.bytes() as u64);
-        if self.m.cluster_version < 2 || !fits {
+        if !self.m.has(Feature::DroppedValues) || !fits {
             return;
         }
 

@@ -430,7 +430,7 @@ impl Commit<'_> {
         }
 
         let Some(old) = self.archived_slot(key) else { return };
-        let new = stub.map(|stub| StoredSlot { slot: old.slot.extended(stub), ..old.clone() });
+        let new = stub.map(|stub| StoredSlot { slot: old.slot.updated(stub), ..old.clone() });
 
         // An unchanged row needs no note, unless that would be the key's only trace in the state.
         let is_in_file = self.m.objects.indexes.records.find(key).is_some();

@@ -63,6 +63,21 @@ coded_struct! {
         /// key: see `rules/queues/children.rs`.
         pub(crate) child_retention_ms: u64,
     }
+    since version 3 {
+        pub(crate) used_records: Option<UsedRecords>,
+    }
+}
+
+coded_struct! {
+    /// The idempotency records on which a job's handler relies, other than its steps: see
+    /// `rules/queues/used_records.rs`.
+    #[derive(Copy)]
+    pub(crate) struct UsedRecords as "the records of a job" {
+        /// How many of the handler's calls have met work that is done, or may be. Never zero.
+        pub(crate) calls: u32,
+        /// None of the records expires before this time.
+        pub(crate) kept_until: LogTime,
+    }
 }
 
 coded_struct! {

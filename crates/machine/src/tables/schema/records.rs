@@ -12,6 +12,7 @@ use crate::entry::codec::Write as _;
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
 use crate::entry::command::JobId;
 use crate::entry::format0::absent;
+use crate::release::Feature;
 use crate::types::*;
 
 /// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the
@@ -100,12 +101,40 @@ coded_struct! {
         pub(crate) parent: Option<JobId>,
         pub(crate) is_webhook: bool,
     }
+    since version 3 {
+        /// How long `RETRY` may repeat the work. `None` if no attempt has set a period.
+        pub(crate) retry_period: Option<RetryPeriod>,
+        /// Whether a caller was refused since this attempt, because that period is over.
+        pub(crate) has_refused_retry: bool,
+        /// Whether this attempt was released under `Feature::DroppableReleases`.
+        pub(crate) is_droppable: bool,
+    }
+}
+
+coded_struct! {
+    /// The time in which an unknown outcome may be repeated: see
+    /// `rules/idempotency/retry_period.rs`.
+    #[derive(Copy)]
+    pub(crate) struct RetryPeriod as "the period of a retry" {
+        /// When the first attempt with an unknown outcome began, and under which leader.
+        pub(crate) began: LogTime,
+        pub(crate) began_wall: WallTime,
+        pub(crate) term: Term,
+        pub(crate) length_ms: u64,
+    }
 }
 
 impl OpenRecord {
     /// When this abandoned attempt is due to be reported. It does not expire before that.
     pub(crate) fn pending_report(&self) -> Option<LogTime> {
         self.report_at.filter(|_| self.phase == AttemptPhase::Abandoned)
+    }
+
+    /// Whether this attempt is only reported because its retry has not come. It blocks no caller.
+    pub(crate) fn is_abandoned_retry(&self) -> bool {
+        self.phase == AttemptPhase::NeedsReconcile
+            && self.on_unknown == OnUnknown::Retry
+            && !self.has_refused_retry
     }
 }
 
@@ -275,7 +304,8 @@ impl RecordSlot {
 
     /// The accounted size of a slot in a new file.
     pub(crate) fn bytes_in(cluster_version: u16) -> u64 {
-        (if cluster_version >= 2 { Self::PACKED_BYTES } else { Self::BYTES }) as u64
+        let is_packed = cluster_version >= Feature::ArchivedScopes.version();
+        (if is_packed { Self::PACKED_BYTES } else { Self::BYTES }) as u64
     }
 
     pub(crate) fn disk_bytes(&self) -> u64 {
@@ -388,6 +418,16 @@ impl Tracked for IdempotencyRecord {
         }
     }
 
+    /// A released key is as good as a new one, if a new one would get the same effect key.
+    fn droppable(&self) -> Option<(DropRank, LogTime)> {
+        let RecordState::Open(open) = &self.state else { return None };
+        let is_free = open.is_droppable && !open.follows_unknown;
+        let is_needed = open.corrects.is_some() || open.job.is_some();
+        let keeps_effect_key = self.generation == Revision(0)
+            && self.began_with_fingerprint != self.fingerprint.is_empty();
+        (is_free && !is_needed && keeps_effect_key).then_some((DropRank::Record, open.began))
+    }
+
     fn digest(&self) -> Option<u64> {
         Some(match &self.state {
             RecordState::Open(open) => {
@@ -400,6 +440,7 @@ impl Tracked for IdempotencyRecord {
                 open.before.write(&mut b);
                 b.varint(open.corrects.as_ref().map_or(0, |first| first.attempt.0));
                 open.pending_report().iter().for_each(|at| at.write(&mut b));
+                open.retry_period.iter().for_each(|period| period.write(&mut b));
                 codec::fold(self.retention_ms, &b)
             }
             RecordState::Done(done) => {

@@ -20,6 +20,12 @@ coded_struct! {
         /// How long the key of a sale is kept. Zero stands for the default.
         pub key_retention_ms: u64,
     }
+    since version 3 {
+        /// At least this many confirmed units belong to no listed sale: see `rules/sales.rs`.
+        pub unlisted: u64,
+        /// The revision of the newest return.
+        pub returned_at: Revision,
+    }
 }
 
 coded_struct! {

@@ -208,8 +208,12 @@ struct Log {
 
 impl Log {
     fn new() -> Self {
+        Self::of_version(CLUSTER_VERSION)
+    }
+
+    fn of_version(to: u16) -> Self {
         let mut log = Self { machine: Machine::new(), index: 0, clock: 0 };
-        log.apply(vec![Txn::of(Op::RaiseVersion { to: CLUSTER_VERSION })]);
+        log.apply(vec![Txn::of(Op::RaiseVersion { to })]);
         log
     }
 
@@ -450,7 +454,20 @@ fn deleted_records_free_memory_but_an_effect_key_in_use_stays() {
         let keys = (0..100_000).map(|n| format!("{prefix}{n:06}"));
         let keys: Vec<_> =
             keys.take_while(|key| log.apply(vec![Txn::of(begin(key).into())])[0].is_ok()).collect();
-        keys.iter().for_each(|key| log.delete(key));
+        for key in &keys {
+            let record =
+                log.machine.idempotency_record(NamespaceId::DEFAULT, &RecordName::new(SCOPE, key));
+            let (scope, attempt) = (SCOPE.into(), record.unwrap().attempt.0);
+            let how = Some(How::Retryable(true));
+            log.one(v1::IdempotencyFailRequest {
+                scope,
+                key: key.clone(),
+                attempt,
+                how,
+                ..Default::default()
+            });
+            log.delete(key);
+        }
         keys.len()
     });
     assert_eq!(counts[0], counts[1]);
@@ -530,7 +547,7 @@ fn stored_bytes() {
         lines.push((format!("request {n}"), golden::hex(&bytes)));
     }
     // One key is begun, kept alive and completed. Another one has an open record.
-    let mut log = Log::new();
+    let mut log = Log::of_version(2);
     let mut ops = requests("done", 2);
     ops.drain(2..7);
     ops.push(requests("done", 0).remove(0));

@@ -287,6 +287,7 @@ impl DriverLoop {
             memory: machine.memory(),
             memory_by_kind: machine.memory_by_kind(),
             unknown_outcomes: machine.unknown_outcomes(),
+            blocking_outcomes: machine.blocking_outcomes(),
             crashes: machine.crash_counts(),
             stored_records: machine.has_store().then(|| machine.stored_records().0),
             backups: machine.backups().to_vec(),

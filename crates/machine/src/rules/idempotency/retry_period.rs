@@ -1,0 +1,157 @@
+//! The end of `RETRY`: an unknown outcome is repeated only for as long as a provider knows its key.
+//!
+//! The period begins with the first attempt whose outcome is still unknown, so a caller that
+//! retries every hour cannot keep it open. A later attempt can shorten it, and a decision to
+//! release the key ends it. Afterwards, a caller is refused until someone decides.
+//!
+//! # Clocks
+//!
+//! Under one leader, log time measures the period exactly. After an outage or a restore, only the
+//! time of day knows how long those have lasted. That clock may be wrong for a moment, so the end
+//! of the period is never stored: each call compares the times again.
+
+use tenure_wire::tenure::v1::{IdempotencyBeginRequest as Begin, OnUnknown};
+
+use super::RETENTION_MS;
+use crate::commit::Commit;
+use crate::entry::rule_error::{RuleError, ensure};
+use crate::release::Feature;
+use crate::state::Machine;
+use crate::tables::schema::{
+    AttemptPhase, IdempotencyRecord, ObjectKey, OpenRecord, RecordState, RetryPeriod,
+};
+use crate::types::*;
+
+/// Providers often keep a key for 24 hours. The last hour is left for the repeat to reach them.
+const DEFAULT_MS: u64 = 23 * 60 * 60 * 1_000;
+const MIN_MS: u64 = 1_000;
+const UNLIMITED_MS: u64 = *RETENTION_MS.end();
+
+pub(super) fn check_retry_period(begin: &Begin) -> Result<(), RuleError> {
+    let Some(length_ms) = begin.retry_for_ms else { return Ok(()) };
+    let reason = "only the policy `retry` has a period: set it in `on_unknown`";
+    ensure(begin.on_unknown() == OnUnknown::Retry, "retry_for_ms", reason)?;
+    let reason = "the period of `retry` must be a second to 100 years";
+    ensure((MIN_MS..=UNLIMITED_MS).contains(&length_ms), "retry_for_ms", reason)
+}
+
+/// A webhook's handler writes to its own database, which forgets no key.
+fn default_ms(is_webhook: bool) -> u64 {
+    if is_webhook { UNLIMITED_MS } else { DEFAULT_MS }
+}
+
+fn requested_ms(begin: &Begin) -> u64 {
+    begin.retry_for_ms.unwrap_or(default_ms(begin.webhook))
+}
+
+impl Machine {
+    /// Whether `begin` may repeat the unknown outcome of this record without a decision.
+    pub(super) fn may_repeat(&self, record: &IdempotencyRecord, begin: &Begin) -> bool {
+        begin.on_unknown() == OnUnknown::Retry && self.missed_period_ms(record, begin).is_none()
+    }
+
+    /// The length of the period, if it alone keeps `begin` from repeating the work.
+    pub(super) fn missed_period_ms(
+        &self,
+        record: &IdempotencyRecord,
+        begin: &Begin,
+    ) -> Option<u64> {
+        let period = self.period_of_repeat(record, begin)?;
+        self.is_over(period).then_some(period.length_ms)
+    }
+
+    /// Whether a record has the policy `RETRY`, but needs a decision all the same.
+    pub(super) fn is_retry_over(&self, record: &IdempotencyRecord) -> bool {
+        let RecordState::Open(open) = &record.state else { return false };
+        let has_ended = open.phase != AttemptPhase::Running;
+        let is_over = self.open_period(record).is_some_and(|period| self.is_over(period));
+        open.has_refused_retry || (has_ended && is_over)
+    }
+
+    /// The period that a new attempt stores.
+    pub(super) fn next_retry_period(
+        &self,
+        previous: Option<&IdempotencyRecord>,
+        begin: &Begin,
+    ) -> Option<RetryPeriod> {
+        if begin.on_unknown() != OnUnknown::Retry || !self.has(Feature::RetryPeriod) {
+            return None;
+        }
+
+        let first = RetryPeriod {
+            began: self.stamp,
+            began_wall: self.wall,
+            term: self.position.term,
+            length_ms: requested_ms(begin),
+        };
+        Some(previous.and_then(|record| self.period_of_repeat(record, begin)).unwrap_or(first))
+    }
+
+    fn period_of_repeat(&self, record: &IdempotencyRecord, begin: &Begin) -> Option<RetryPeriod> {
+        let period = self.open_period(record).filter(|_| begin.on_unknown() == OnUnknown::Retry)?;
+        Some(RetryPeriod { length_ms: period.length_ms.min(requested_ms(begin)), ..period })
+    }
+
+    /// The period of a record with the policy `RETRY`, unless its work is known not to be done.
+    fn open_period(&self, record: &IdempotencyRecord) -> Option<RetryPeriod> {
+        let RecordState::Open(open) = &record.state else { return None };
+        let is_open = open.on_unknown == OnUnknown::Retry && open.phase != AttemptPhase::Released;
+        if !is_open || !self.has(Feature::RetryPeriod) {
+            return None;
+        }
+        Some(open.retry_period.unwrap_or_else(|| self.default_period(record, open)))
+    }
+
+    /// The period of an attempt that has none, because it began before the upgrade, or has changed
+    /// its policy in a heartbeat.
+    fn default_period(&self, record: &IdempotencyRecord, open: &OpenRecord) -> RetryPeriod {
+        // After a restore, `earlier` begins with the backup, before any real attempt.
+        let first_wall = self.wall.0.saturating_sub(self.ms_ago(record.first));
+        let earlier_wall =
+            open.earlier.as_ref().map(|earlier| earlier.began_wall.0.max(first_wall));
+        RetryPeriod {
+            began: open.began,
+            began_wall: WallTime(earlier_wall.unwrap_or(u64::MAX).min(open.began_wall.0)),
+            term: Term(0),
+            length_ms: default_ms(open.is_webhook),
+        }
+    }
+
+    fn is_over(&self, period: RetryPeriod) -> bool {
+        period.length_ms < UNLIMITED_MS && self.elapsed_ms(period) >= period.length_ms
+    }
+
+    fn elapsed_ms(&self, period: RetryPeriod) -> u64 {
+        let log_ms = self.stamp.0.saturating_sub(period.began.0);
+        let with_outages_ms = self.ms_ago(period.began);
+        if period.term == self.position.term && with_outages_ms == log_ms {
+            return log_ms;
+        }
+
+        // A beginning in the future shows that one of the two times of day is wrong.
+        let wall_ms = self.wall.0.checked_sub(period.began_wall.0);
+        wall_ms.unwrap_or(with_outages_ms).max(log_ms)
+    }
+}
+
+impl Commit<'_> {
+    /// Reports a record as blocking, if `begin` comes too late to repeat its unknown outcome.
+    /// Returns whether that has changed it. It keeps its policy, in case the clock was wrong.
+    pub(super) fn report_missed_period(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
+        let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
+        let RecordState::Open(open) = &record.state else { return false };
+        let is_unreported = open.phase == AttemptPhase::Abandoned || open.is_abandoned_retry();
+        if !is_unreported
+            || self.m.missed_period_ms(record, begin).is_none()
+            || record.fingerprint_mismatch(begin).is_some()
+        {
+            return false;
+        }
+
+        let phase = AttemptPhase::NeedsReconcile;
+        let open = OpenRecord { phase, has_refused_retry: true, ..(**open).clone() };
+        let state = RecordState::Open(Box::new(open));
+        self.put_object(key, IdempotencyRecord { state, ..record.clone() });
+        true
+    }
+}
