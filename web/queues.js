@@ -195,6 +195,9 @@ function errorGroups(jobs, route) {
 
 const unread = (job) => job.unread.length > 0 && h("small", {}, ` unread: ${nameList(job.unread)}`);
 
+const awaitedDecision = (job) =>
+  isStopped(job) ? [nameList(job.waiting_for), " (not replayed)"] : job.reason || nameList(job.waiting_for);
+
 /** The columns that explain why jobs are in their state. */
 function stateColumns(selected, jobs) {
   const lastError = ["Last error", (job) => excerpt(errors(job)[0])];
@@ -206,8 +209,7 @@ function stateColumns(selected, jobs) {
   if (selected === "dead") return [["Payload", payloadStart], lastError];
 
   const waitsFor = ["Waits for", (job) => nameList(job.waiting_for)];
-  if (selected === "needs-decision")
-    return [["Waits for", (job) => [nameList(job.waiting_for), isStopped(job) && " (not replayed)"]]];
+  if (selected === "needs-decision") return [["Waits for", awaitedDecision]];
   if (["sleeping", "waiting"].includes(selected))
     return [waitsFor, [REMAINING_LABELS[selected], (job) => left(job.remaining_ms), null, "remaining_ms"]];
 

@@ -186,7 +186,7 @@ func (j storedJob) describeState() string {
 	case "sleeping":
 		return "it sleeps in " + names
 	case "needs-decision":
-		if j.ReasonCode == "steps-changed" {
+		if j.Reason != "" {
 			return j.Reason
 		}
 		return "its step " + names + " needs a decision"

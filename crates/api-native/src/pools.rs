@@ -59,6 +59,11 @@ async fn count_if_needed(
         let reply = records::complete(context, namespace, &request, found).await?;
 
         let QueryReply::PoolSales(page) = reply else { return Ok(None) };
+
+        // A sale that is too large for its record may own any of the units.
+        if page.sales.iter().any(|sale| sale.quantity == 0 && sale.state == "confirmed") {
+            return Ok(Some(UnlistedUnits { units: 0, at }));
+        }
         if page.next.is_empty() {
             return Ok(Some(UnlistedUnits { units: page.unlisted.try_into().unwrap_or(0), at }));
         }

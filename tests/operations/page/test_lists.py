@@ -173,8 +173,8 @@ def test_a_click_after_typing_a_filter_only_deletes_what_matches(shop, reader, l
 
 def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     for key in ("test-1", "order-1", "order-2"):
-        traffic.unknown(member, key)
-    page = browser.open(member.url, "work?part=records&key=order-")
+        traffic.released(member, key)
+    page = browser.open(member.url, "work?part=records&state=released&key=order-")
     forget = page.locator(".tools button", has_text="Forget 2 records")
     forget.click()
     dialog = page.get_by_role("dialog")
@@ -189,7 +189,7 @@ def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     # Removing Playwright's route handlers releases the requests that they hold back.
     page.unroute_all(behavior="ignoreErrors")
     expect(dialog.get_by_role("heading")).to_have_text("Forget 1 record?")
-    expect(dialog).to_contain_text("Filter: keys that begin with “test-”; state: needs a decision.")
+    expect(dialog).to_contain_text("Filter: keys that begin with “test-”; state: released.")
 
 
 def test_a_lost_response_is_unknown_until_the_retry(shop, reader):
@@ -235,14 +235,13 @@ def test_jobs_of_all_pages_are_deleted(shop, reader):
     assert [job["id"] for job in shop.get("jobs", queue="later", state="scheduled")["jobs"]] == [late]
 
 
-def test_a_record_that_was_decided_meanwhile_is_not_forgotten(shop, reader):
+def test_a_record_that_was_used_meanwhile_is_not_forgotten(shop, reader):
     for key in "abc":
-        traffic.unknown(shop, f"t-{key}", "orders")
+        traffic.released(shop, f"t-{key}", "orders")
     shop.call("idempotency:once", scope="orders", key="t-done")
-    page = reader.at(shop.url, "work?part=records&key=t-")
+    page = reader.at(shop.url, "work?part=records&state=released&key=t-")
     page.locator(".tools button", has_text="Forget 3 records").click()
-    attempt = shop.call("idempotency:get", scope="orders", key="t-b")["record"]["attempt"]
-    shop.call("idempotency:reconcile", scope="orders", key="t-b", attempt=attempt, complete={})
+    shop.call("idempotency:once", scope="orders", key="t-b")
     page.locator("#field-reason").fill("test orders")
     submit(page)
     expect(page.get_by_role("dialog")).to_contain_text("2 of 3 deleted. 1 skipped: changed in the meantime.")

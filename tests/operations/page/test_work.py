@@ -353,17 +353,21 @@ def test_work_opens_with_a_few_problems_and_reads_one_page_of_records(shop, brow
     expect(page.locator("#once")).to_contain_text("lost-1099")
 
 
-def test_forget_needs_a_filter_by_key(shop, reader):
+def test_forget_needs_a_filter_by_key_and_known_outcomes(shop, reader):
+    for key in ("free-1", "free-2"):
+        traffic.released(shop, key)
     for fragment, other in (
         ("now", "It was done"),
         ("work?part=records&once.age=-3600", "Export"),
         ("work", "It was done"),
+        ("work?part=records&key=lost-000", "Export 10 records"),
+        ("work?part=records&state=released", "Export 2 records"),
     ):
         page = reader.at(shop.url, fragment)
         page.locator("button", has_text=other).first.wait_for()
         expect(page.locator("button", has_text="Forget")).to_have_count(0)
-    page = reader.at(shop.url, "work?part=records&key=lost-000")
-    expect(page.locator("button", has_text="Forget")).to_have_text("Forget 10 records")
+    page = reader.at(shop.url, "work?part=records&state=released&key=free-")
+    expect(page.locator("button", has_text="Forget")).to_have_text("Forget 2 records")
 
 
 def test_a_dead_job_without_a_cleanup_can_be_cancelled_to_get_one(member, browser, shot):

@@ -250,6 +250,13 @@ def unknown(shop, key, scope="", **more):
     shop.call("idempotency:fail", **name, attempt=granted["attempt"], unknown=True, reason="status 504")
 
 
+def released(shop, key, scope=""):
+    """Creates a record whose attempt has done nothing."""
+    name = {"scope": scope, "key": key}
+    granted = shop.call("idempotency:begin", **name)["granted"]
+    shop.call("idempotency:fail", **name, attempt=granted["attempt"], retryable=True)
+
+
 def pools(shop):
     shop.call("pools:create", name="concert", capacity=6)
     for owner, quantity in (("ann", 2), ("bob", 2), ("cleo", 1)):

@@ -173,7 +173,7 @@ function whyUnfinished(job: StoredJob): string {
     case "sleeping":
       return `it sleeps in ${names}`;
     case "needs-decision":
-      return job.reason_code === "steps-changed" ? `${job.reason}` : `its step ${names} needs a decision`;
+      return job.reason || `its step ${names} needs a decision`;
     case "snoozed":
       return "it is snoozed";
     case "backoff":

@@ -374,6 +374,9 @@ fn next_action(job: &v1::Job) -> Option<String> {
              {id}`, or for all such jobs `{tenure} queue continue {}`",
             operands([&job.queue])
         ),
+        "needs-decision" if awaits_once(job) => {
+            format!("decide its key, which `{tenure} once list --state needs-reconcile` shows")
+        }
         "needs-decision" => {
             let hint = decision_hint(id, job.waiting_for.first()?);
             let release =
@@ -412,6 +415,10 @@ fn is_stopped(job: &v1::Job) -> bool {
     job.reason_code() == "steps-changed"
 }
 
+fn awaits_once(job: &v1::Job) -> bool {
+    job.reason_code() == "once-undecided"
+}
+
 fn has_succeeded_too_late(job: &v1::Job) -> bool {
     job.reason_code() == "succeeded-late"
 }
@@ -428,6 +435,7 @@ fn describe_state(job: &v1::Job) -> String {
         "waiting" => format!("waiting for `{names}`"),
         "sleeping" => format!("sleeping in `{names}`"),
         "needs-decision" if is_stopped(job) => format!("needs-decision: `{names}` not replayed"),
+        "needs-decision" if awaits_once(job) => "needs-decision on a `once`".to_owned(),
         "needs-decision" => format!("needs-decision on step `{names}`"),
         "snoozed" if !names.is_empty() => format!("snoozed while step `{names}` runs"),
         state if job.cancel_requested => format!("{state}, and asked to stop"),

@@ -45,6 +45,25 @@ fn deleting_an_unknown_outcome_names_the_decision_to_make_first() {
 }
 
 #[test]
+fn a_job_whose_once_is_too_late_waits_until_its_key_is_decided() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let id = ok(at, &["queue", "put", "q", "lamp", "--max-attempts", "2", "-o", "name"]);
+    let has_state = |state| json(at, &["job", "get", id.trim()])["job"]["state"] == state;
+    let once = [TENURE, "once", "charge", "--on-unknown", "retry", "--retry-for", "1s", "--"];
+    let script = ["sh", "-c", "sleep 1; kill -9 $$"];
+    let _worker =
+        Process::start(tenure_at(at).args(["queue", "work", "q", "--"]).args(once).args(script));
+    wait_for("its pause", || has_state("needs-decision"));
+
+    assert!(ok(at, &["job", "get", id.trim()]).contains("once list --state needs-reconcile"));
+    assert!(ok(at, &["once", "list", "--state", "needs-reconcile"]).contains("charge"));
+    ok(at, &["once", "reconcile", "charge", "complete"]);
+
+    wait_for("its success", || has_state("done"));
+}
+
+#[test]
 fn a_job_whose_script_has_run_a_once_is_only_deleted_by_force() {
     let server = Server::start(&[]);
     let at = &server.address;
@@ -89,6 +108,16 @@ fn sales_are_neither_freed_without_their_key_nor_deleted_unasked() {
     assert!(returned.code == 10 && returned.err.contains("pool sales finale"), "{returned:?}");
     assert!(deleted.code == 10 && deleted.err.contains("--force"), "{deleted:?}");
     ok(at, &["pool", "delete", "finale", "--force"]);
+}
+
+#[test]
+fn a_sale_that_is_too_large_for_its_record_is_not_freed_without_its_key() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["pool", "create", "credit", "6000000000"]);
+    ok(at, &["pool", "take", "credit", "5000000000", "--key", "whale"]);
+
+    assert_eq!(tenure(at, &["pool", "return", "credit", "1"]).code, 10);
 }
 
 #[test]

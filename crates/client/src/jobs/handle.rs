@@ -297,7 +297,7 @@ fn describe_unfinished(job: &v1::Job) -> String {
     match &*job.state {
         "waiting" => format!("it waits for `{names}`"),
         "sleeping" => format!("it sleeps in `{names}`"),
-        "needs-decision" if job.reason_code() == "steps-changed" => job.reason.clone(),
+        "needs-decision" if !job.reason.is_empty() => job.reason.clone(),
         "needs-decision" => format!("its step `{names}` needs a decision"),
         "snoozed" => "it is snoozed".to_owned(),
         "backoff" => format!("it waits for a retry after: {}", last_error(job)),

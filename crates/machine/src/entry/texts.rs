@@ -51,6 +51,7 @@ frozen! {
     EARLIER_ATTEMPT_DIED = "an earlier attempt died or lost contact";
     VALUE_UNREAD = "its handler returned without reading a value that it had waited for";
     HANDLER_MISTAKE = "its handler needs a fix, so it gets no cleanup and can be retried";
+    REDRIVEN_TOO_LATE = "the record of its `once` may have expired before it could run again";
     SUCCEEDED_TOO_LATE = "it succeeded too late to stop its cleanup: check the effects of both";
     CLEANUP_STOPPED = "its job has succeeded after all: check before you retry it";
     STEP_DELETED = "its record was deleted";

@@ -146,7 +146,7 @@ impl Commit<'_> {
             Some(_) => "return a sale by its key",
             None => {
                 "return a sale by its key. To count expired sales too, repeat the call outside of \
-                 a transaction, as a user who may read the pool"
+                 a transaction, as a user who may read the pool, and while no record store is down"
             }
         };
         let reason = format!(

@@ -107,11 +107,30 @@ fn a_job_whose_once_may_have_expired_is_only_redriven_by_force() {
     assert_refused(&mut log, m!(RedriveRequest, queue: "q", force: true), "name the job");
     assert_eq!(redrive(&mut log, m!(RedriveRequest, ids: ids, force: true)), (1, 0));
 
-    // The new record protects the job for another month.
+    // Other records may have expired since, so the force covers only one redrive.
     let job = next(&mut log);
-    run_once(&mut log, &job, "charge", None);
     reject(&mut log, &job);
-    assert_eq!(redrive(&mut log, m!(RedriveRequest)), (1, 0));
+    assert_eq!(redrive(&mut log, m!(RedriveRequest)), (0, 1));
+}
+
+#[test]
+fn a_redriven_job_must_begin_before_its_once_may_expire() {
+    let mut waiting = dead_after(|log, job| run_once(log, job, "charge", None));
+    pass(&mut waiting, 30 * DAY_MS - 1_000);
+    assert_eq!(redrive(&mut waiting, m!(RedriveRequest)), (1, 0));
+    let mut begun = waiting.fork();
+    let job = next(&mut begun);
+    begun.run(m!(JobReleaseRequest, id: &job.id, token: job.token, stopping: true));
+
+    pass(&mut waiting, 1_000);
+    pass(&mut begun, 1_000);
+
+    assert_eq!(read(&begun).unwrap().state, "ready");
+    let dead = read(&waiting).unwrap();
+    assert!(dead.state == "dead" && dead.reason.contains("may have expired"), "{dead:?}");
+    assert_eq!(redrive(&mut waiting, m!(RedriveRequest, ids: [dead.id], force: true)), (1, 0));
+    pass(&mut waiting, MINUTE_MS);
+    next(&mut waiting);
 }
 
 #[test]

@@ -50,11 +50,10 @@ fn pass(log: &mut Log, ms: u64) {
     log.apply(ms, Vec::new());
 }
 
-/// Elects a leader whose clock shows `wall`. It takes a step forward for an outage.
+/// Starts a leader whose clock shows `wall`. It takes a step forward for an outage.
 fn restart_at(log: &mut Log, wall: u64) {
     log.leaderless_ms += wall.saturating_sub(log.wall.0);
     log.wall = WallTime(wall);
-    log.elections += 1;
     log.apply(0, Vec::new());
 }
 
@@ -177,18 +176,23 @@ fn a_clock_that_is_wrong_for_a_moment_has_no_lasting_effect() {
     ahead_at_a_start.wall = TODAY;
     assert!(repeats(&mut ahead_at_a_start, payment()));
 
-    for wrong in [WallTime(1), WallTime(TODAY.0 + 400 * DAY_MS)] {
-        let mut log = Log::current();
-        log.wall = wrong;
-        time_out(&mut log, payment());
-        log.wall = TODAY;
+    let mut ahead_at_the_attempt = Log::current();
+    ahead_at_the_attempt.wall = WallTime(TODAY.0 + 400 * DAY_MS);
+    time_out(&mut ahead_at_the_attempt, payment());
+    ahead_at_the_attempt.wall = TODAY;
+    pass(&mut ahead_at_the_attempt, HOUR_MS);
+    assert!(repeats(&mut ahead_at_the_attempt, payment()));
+    restart_at(&mut ahead_at_the_attempt, TODAY.0 + 3 * DAY_MS);
+    assert!(!repeats(&mut ahead_at_the_attempt, payment()));
+}
 
-        pass(&mut log, HOUR_MS);
-        assert!(repeats(&mut log, payment()), "{wrong:?}");
-        let later = log.wall.0 + 3 * DAY_MS;
-        restart_at(&mut log, later);
-        assert!(!repeats(&mut log, payment()), "{wrong:?}");
-    }
+#[test]
+fn a_suspend_of_the_leader_counts() {
+    let mut log = after_timeout_of(payment());
+
+    log.wall.0 += 2 * DAY_MS;
+
+    assert!(!repeats(&mut log, payment()));
 }
 
 #[test]
@@ -266,6 +270,34 @@ fn a_job_that_is_redriven_too_late_waits_for_a_decision_without_an_attempt() {
         begin_with(&mut log, &job, "charge", OnUnknown::Retry),
         Ok(Begun::Granted(_))
     ));
+}
+
+#[test]
+fn a_job_whose_once_is_too_late_waits_for_the_decision_without_an_attempt() {
+    let (mut log, job) = started(1);
+    let in_job = v1::IdempotencyBeginRequest { parent_job: job.id.clone(), ..payment() };
+    time_out(&mut log, in_job.clone());
+    reject(&mut log, &job);
+    pass(&mut log, 3 * DAY_MS);
+    log.run(m!(RedriveRequest, queue: "q"));
+
+    for _ in 0..3 {
+        pass(&mut log, 10 * MINUTE_MS);
+        let job = next(&mut log);
+        begin(&mut log, in_job.clone()).unwrap_err();
+        log.run(m!(NackRequest, id: &job.id, token: job.token));
+
+        let waiting = read(&log).unwrap();
+        assert_eq!((&*waiting.state, waiting.attempt), ("needs-decision", 0));
+        assert_eq!(waiting.reason_code(), "once-undecided");
+    }
+
+    // The decision wakes the job, and its next failure counts.
+    let mut log = log.fork();
+    log.run(m!(IdempotencyReconcileRequest, key: "pay", decision: Decision::Release(true)));
+    let job = next(&mut log);
+    log.run(m!(NackRequest, id: &job.id, token: job.token));
+    assert_eq!(read(&log).unwrap().state, "dead");
 }
 
 #[test]

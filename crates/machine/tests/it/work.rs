@@ -35,8 +35,6 @@ pub(crate) struct Log {
     pub(crate) wall: WallTime,
     /// The total time without a leader, for the next entries.
     pub(crate) leaderless_ms: u64,
-    /// How many leaders have followed the first.
-    pub(crate) elections: u64,
 }
 
 impl Log {
@@ -65,7 +63,7 @@ impl Log {
             origin,
             txns,
         };
-        let at = Position { index: Index(index), term: Term(1 + self.elections) };
+        let at = Position { index: Index(index), term: Term(1) };
         self.steps.iter_mut().for_each(|steps| steps.push(Step::Entry(at, batch.encode())));
         self.machine.apply(at, batch, &mut self.out).unwrap();
     }
@@ -100,7 +98,6 @@ impl Log {
             machine: load(&snapshot(&mut self.machine, 1 << 20)),
             wall: self.wall,
             leaderless_ms: self.leaderless_ms,
-            elections: self.elections,
             ..Self::default()
         }
     }

@@ -2750,8 +2750,8 @@ pub struct Job {
     /// Cancel was called, and the worker has not stopped yet.
     #[prost(bool, tag = "21")]
     pub cancel_requested: bool,
-    /// Why the job is dead or cancelled, or which change of its steps has stopped it. For a done job,
-    /// it is set only if the result is lost.
+    /// Why the job is dead or cancelled, or why it needs a decision other than one on a step. For a
+    /// done job, it is set only if the result is lost.
     #[prost(string, tag = "22")]
     pub reason: ::prost::alloc::string::String,
     /// The outcome that the worker stored when it acknowledged the job.
@@ -2808,7 +2808,8 @@ pub struct Job {
     pub ended: ::core::option::Option<::prost::alloc::boxed::Box<EndedJob>>,
     /// For programs, if a dead job needs more than a retry: `value-unread` (its handler returned
     /// without reading a value), or `succeeded-late` (too late to stop its cleanup). For a job in
-    /// `needs-decision`: `steps-changed` (its handler has skipped the steps in `waiting_for`).
+    /// `needs-decision`: `steps-changed` (its handler has skipped the steps in `waiting_for`), or
+    /// `once-undecided` (a `once` of its handler is too late for `RETRY`).
     #[prost(string, optional, tag = "39")]
     pub reason_code: ::core::option::Option<::prost::alloc::string::String>,
     /// The last eight values that were sent to the job and not stored, oldest first. Empty in lists.

@@ -381,7 +381,7 @@ def _describe_state(job: Json, namespace: str) -> str:
     descriptions = {
         "waiting": f"it waits for {names}",
         "sleeping": f"it sleeps in {names}",
-        "needs-decision": f"its step {names} needs a decision",
+        "needs-decision": job.get("reason") or f"its step {names} needs a decision",
         "snoozed": "it is snoozed",
         "backoff": f"it waits for a retry after: {error}" if error else "it waits for a retry",
     }

@@ -455,7 +455,7 @@ impl Commit<'_> {
         result: Arc<[u8]>,
     ) -> u64 {
         let now = self.m.stamp;
-        self.wake_job_of_step(key);
+        self.wake_job_of_record(key);
         let failed = outcome == Outcome::Failed;
         let job = record.job_id().map(Box::new);
         let done = DoneRecord { at: now, failed, result, archived: None, job };
@@ -499,7 +499,7 @@ impl Commit<'_> {
         if phase == AttemptPhase::Released {
             open.given_up = None;
             open.before = None;
-            self.wake_job_of_step(key);
+            self.wake_job_of_record(key);
         }
         open.until = now.plus(record.retention_ms);
         let record = IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record };
@@ -548,7 +548,7 @@ impl Commit<'_> {
             // Without a reason, a delayed heartbeat would revive this attempt.
             open.given_up =
                 Some(before.given_up.clone().unwrap_or_else(|| texts::EARLIER_ATTEMPT_DIED.into()));
-            self.wake_job_of_step(key);
+            self.wake_job_of_record(key);
         }
         self.stop_attempt(key, record, open, phase)
     }
@@ -588,7 +588,7 @@ impl Commit<'_> {
         corrects: Option<Arc<IdempotencyRecord>>,
     ) -> Result<(), Rejection> {
         let now = self.m.stamp;
-        self.wake_job_of_step(key);
+        self.wake_job_of_record(key);
         let first = corrects.filter(|first| first.state_at(now).is_some());
         self.set_record(key, first.as_deref().cloned());
 

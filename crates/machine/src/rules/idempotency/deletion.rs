@@ -88,7 +88,7 @@ impl Commit<'_> {
             self.set_object_silently(&tombstone_key, Some(tombstone.into_object()));
         }
 
-        self.wake_job_of_step(key);
+        self.wake_job_of_record(key);
         self.erase_record(key);
         self.grant_first_attempt(key, |_, _| true).map(drop)
     }

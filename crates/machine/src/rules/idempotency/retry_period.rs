@@ -6,14 +6,16 @@
 //!
 //! # Clocks
 //!
-//! Under one leader, log time measures the period exactly. After an outage or a restore, only the
-//! time of day knows how long those have lasted. That clock may be wrong for a moment, so the end
-//! of the period is never stored: each call compares the times again.
+//! Only the time of day knows how long an outage, a suspend or the time until a restore has lasted.
+//! That clock may be wrong for a moment, so the end of the period is never stored: each call
+//! compares the times again. A clock that was behind at the first attempt looks like a suspend, and
+//! so ends the period early.
 
 use tenure_wire::tenure::v1::{IdempotencyBeginRequest as Begin, OnUnknown};
 
 use super::RETENTION_MS;
 use crate::commit::Commit;
+use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::release::Feature;
 use crate::state::Machine;
@@ -81,7 +83,6 @@ impl Machine {
         let first = RetryPeriod {
             began: self.stamp,
             began_wall: self.wall,
-            term: self.position.term,
             length_ms: requested_ms(begin),
         };
         Some(previous.and_then(|record| self.period_of_repeat(record, begin)).unwrap_or(first))
@@ -112,7 +113,6 @@ impl Machine {
         RetryPeriod {
             began: open.began,
             began_wall: WallTime(earlier_wall.unwrap_or(u64::MAX).min(open.began_wall.0)),
-            term: Term(0),
             length_ms: default_ms(open.is_webhook),
         }
     }
@@ -123,35 +123,37 @@ impl Machine {
 
     fn elapsed_ms(&self, period: RetryPeriod) -> u64 {
         let log_ms = self.stamp.0.saturating_sub(period.began.0);
-        let with_outages_ms = self.ms_ago(period.began);
-        if period.term == self.position.term && with_outages_ms == log_ms {
-            return log_ms;
-        }
 
         // A beginning in the future shows that one of the two times of day is wrong.
         let wall_ms = self.wall.0.checked_sub(period.began_wall.0);
-        wall_ms.unwrap_or(with_outages_ms).max(log_ms)
+        wall_ms.unwrap_or_else(|| self.ms_ago(period.began)).max(log_ms)
     }
 }
 
 impl Commit<'_> {
-    /// Reports a record as blocking, if `begin` comes too late to repeat its unknown outcome.
-    /// Returns whether that has changed it. It keeps its policy, in case the clock was wrong.
+    /// If `begin` comes too late to repeat an unknown outcome, reports the record as blocking, and
+    /// lets the caller's job wait. The record keeps its policy, in case the clock was wrong.
+    /// Returns whether anything has changed.
     pub(super) fn report_missed_period(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
         let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
         let RecordState::Open(open) = &record.state else { return false };
-        let is_unreported = open.phase == AttemptPhase::Abandoned || open.is_abandoned_retry();
-        if !is_unreported
+        if !matches!(open.phase, AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile)
             || self.m.missed_period_ms(record, begin).is_none()
             || record.fingerprint_mismatch(begin).is_some()
         {
             return false;
         }
 
-        let phase = AttemptPhase::NeedsReconcile;
-        let open = OpenRecord { phase, has_refused_retry: true, ..(**open).clone() };
-        let state = RecordState::Open(Box::new(open));
-        self.put_object(key, IdempotencyRecord { state, ..record.clone() });
-        true
+        let is_unreported = open.phase == AttemptPhase::Abandoned || open.is_abandoned_retry();
+        if is_unreported {
+            let phase = AttemptPhase::NeedsReconcile;
+            let open = OpenRecord { phase, has_refused_retry: true, ..(**open).clone() };
+            let state = RecordState::Open(Box::new(open));
+            self.put_object(key, IdempotencyRecord { state, ..record.clone() });
+        }
+
+        let job = JobId::parse(&begin.parent_job);
+        let job_waits = job.is_some_and(|job| self.note_refused_once(job));
+        is_unreported || job_waits
     }
 }

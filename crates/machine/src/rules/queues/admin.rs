@@ -249,13 +249,11 @@ impl Rule for v1::RedriveRequest {
                 continue;
             }
 
-            if job.may_have_expired_records(commit.m.stamp) {
-                if !self.force {
-                    tally.expired_records += 1;
-                    continue;
-                }
-                job.accept_expired_records();
+            if !self.force && job.may_have_expired_records(commit.m.stamp) {
+                tally.expired_records += 1;
+                continue;
             }
+            job.set_redrive_deadline(commit.m, self.force);
 
             let has_missed_value = job.has_died_of_unread_value();
             if has_missed_value && is_reviewed {

@@ -250,6 +250,15 @@ impl Rule for v1::NackRequest {
                 job.attempt,
             ));
         }
+
+        let is_plain_failure = !(self.unconfirmed || self.dead || self.abandoned);
+        if is_plain_failure && commit.leased_job(&receipt)?.0.has_refused_once() {
+            let delay_ms = Some(DECISION_PAUSE_MS);
+            let end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
+            return commit
+                .end_delivery(&receipt, DeliveryEnd { cause: PauseCause::Decision, ..end });
+        }
+
         let how =
             if self.unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Failed };
         let end = DeliveryEnd::new(how, &self.reason, self.delay_ms);
@@ -966,6 +975,9 @@ impl Commit<'_> {
                 self.requeue_or_finish(&key, id, job, end);
             }
 
+            _ if job.redrive_deadline().is_some_and(|deadline| deadline <= self.m.age()) => {
+                self.finish_job(&key, id, job, JobOutcome::Stuck(texts::REDRIVEN_TOO_LATE));
+            }
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
                 self.finish_job(&key, id, job, JobOutcome::Expired);
             }

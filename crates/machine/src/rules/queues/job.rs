@@ -61,6 +61,7 @@ impl JobOptions {
             dropped_values: Vec::new(),
             child_retention_ms: 0,
             used_records: None,
+            refused_delivery: None,
         };
         (options != Self::default()).then(|| Arc::new(options))
     }

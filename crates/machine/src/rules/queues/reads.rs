@@ -286,6 +286,10 @@ fn add_state_details(message: &mut v1::Job, id: JobId, job: &Job, view: &QueryCo
             {
                 message.reason = report;
                 message.reason_code = Some("steps-changed".to_owned());
+            } else if job.awaits_once() {
+                "a `once` of its handler is too late for `retry`, and needs a decision"
+                    .clone_into(&mut message.reason);
+                message.reason_code = Some("once-undecided".to_owned());
             }
         }
 

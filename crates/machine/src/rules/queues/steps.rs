@@ -430,9 +430,14 @@ impl Commit<'_> {
         self.put_object(job_key, job);
     }
 
-    /// Ends the pause of the job that waits for this unfinished record, if any. A step that runs
-    /// beside another must not end that one's snooze or backoff.
-    pub(in crate::rules) fn wake_job_of_step(&mut self, key: &ObjectKey) {
+    /// Ends the pause of the job that waits for this unfinished record, if any.
+    pub(in crate::rules) fn wake_job_of_record(&mut self, key: &ObjectKey) {
+        self.wake_job_of_step(key);
+        self.wake_job_of_once(key);
+    }
+
+    /// A step that runs beside another must not end that one's snooze or backoff.
+    fn wake_job_of_step(&mut self, key: &ObjectKey) {
         let Some(OpenRecord { job: Some(owner), phase, .. }) = self.object(key).and_then(open)
         else {
             return;

@@ -65,6 +65,8 @@ coded_struct! {
     }
     since version 3 {
         pub(crate) used_records: Option<UsedRecords>,
+        /// The token of the last delivery in which a `once` came too late to repeat its work.
+        pub(crate) refused_delivery: Option<Revision>,
     }
 }
 
@@ -77,6 +79,18 @@ coded_struct! {
         pub(crate) calls: u32,
         /// None of the records expires before this time.
         pub(crate) kept_until: LogTime,
+        /// Set by a redrive that was not forced.
+        pub(crate) redrive: Option<RedriveDeadline>,
+    }
+}
+
+coded_struct! {
+    /// The time by which a redriven job must begin, because a record may expire then.
+    #[derive(Copy)]
+    pub(crate) struct RedriveDeadline as "the deadline of a redrive" {
+        /// The job's token at the redrive. Its next delivery ends the deadline.
+        pub(crate) token: Revision,
+        pub(crate) at: Age,
     }
 }
 
@@ -667,7 +681,12 @@ impl Job {
 
     /// When the job becomes a dead letter, unless it is delivered before.
     pub(crate) fn expires(&self) -> Option<Age> {
-        self.end_of_life().filter(|_| self.state.is_pending())
+        self.end_of_life().or_else(|| self.redrive_deadline()).filter(|_| self.state.is_pending())
+    }
+
+    pub(crate) fn redrive_deadline(&self) -> Option<Age> {
+        let deadline = self.options.as_ref()?.used_records?.redrive?;
+        (deadline.token == self.token).then_some(deadline.at)
     }
 
     /// The job's position in its FIFO group: its id, unless it was redriven from the dead letters.

@@ -116,10 +116,9 @@ coded_struct! {
     /// `rules/idempotency/retry_period.rs`.
     #[derive(Copy)]
     pub(crate) struct RetryPeriod as "the period of a retry" {
-        /// When the first attempt with an unknown outcome began, and under which leader.
+        /// When the first attempt with an unknown outcome began.
         pub(crate) began: LogTime,
         pub(crate) began_wall: WallTime,
-        pub(crate) term: Term,
         pub(crate) length_ms: u64,
     }
 }
