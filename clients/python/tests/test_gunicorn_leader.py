@@ -35,6 +35,12 @@ def app(environ, start_response):
     return [b"paid"]
 """
 
+NOTE_EXITS = """
+def child_exit(server, worker):
+    with open("exits", "a") as file:
+        print(worker.pid, file=file)
+"""
+
 FLAGS = {
     "sync": [],
     "preload": ["--preload"],
@@ -50,7 +56,7 @@ def gunicorn(
     """Two workers, one of which leads. No ttl and no timeout ends during the test."""
     configuration = example(README, "def worker_exit").replace('"scheduler"', repr(name))
     configuration = configuration.replace('{"stop"', f'{{"ttl": {LONG}, "stop"')
-    (programs.directory / "gunicorn.conf.py").write_text(configuration)
+    (programs.directory / "gunicorn.conf.py").write_text(configuration + NOTE_EXITS)
     (programs.directory / "scheduler.py").write_text(APPLICATION)
 
     flags = ["--bind=127.0.0.1:0", "--workers=2", "--timeout=0", f"--graceful-timeout={LONG:.0f}"]
@@ -95,9 +101,14 @@ def test_a_stop_finishes_the_request_and_the_work_and_steps_down(
     assert (lock["holders"], lock["waiters"]) == ([], [])
 
 
-def test_after_a_reload_another_worker_leads(gunicorn: tuple[Any, str], programs: Programs) -> None:
+def test_after_a_reload_another_worker_leads(
+    gunicorn: tuple[Any, str], programs: Programs, client: tenure.Client, name: str
+) -> None:
     server, _ = gunicorn
 
     server.send_signal(signal.SIGHUP)
 
     until(lambda: terms(programs)[:3] == ["leads", "returns", "leads"], "the next term")
+    # A new worker that has not started yet would lose the signal to stop.
+    until(lambda: len(programs.lines("exits")) == 2, "the exits of the old workers")
+    until(lambda: has_waiter(client, name), "the second new worker")

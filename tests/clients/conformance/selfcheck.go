@@ -199,8 +199,8 @@ type expectedBug struct {
 
 // replicaBugs show after forced releases.
 var replicaBugs = []expectedBug{
-	{bug{description: "a write does not require its lock", file: "_primitives/kv.py",
-		from: "locks = named + enclosing", to: "locks = named"},
+	{bug{description: "a write does not require its lock", file: "_leases/fence.py",
+		from: "[*named, *enclosing]", to: "[*named]"},
 		"a stale write was accepted"},
 	{bug{description: "a campaign ends at its first loss", file: "_leases/campaign.py",
 		from: "if release is Release.LOST:", to: "if False:"},

@@ -189,7 +189,7 @@ def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     # Removing Playwright's route handlers releases the requests that they hold back.
     page.unroute_all(behavior="ignoreErrors")
     expect(dialog.get_by_role("heading")).to_have_text("Forget 1 record?")
-    expect(dialog).to_contain_text("Filter: keys that begin with “test-”; state: released.")
+    expect(dialog).to_contain_text("Filter: keys that begin with “test-”; state: can be retried.")
 
 
 def test_a_lost_response_is_unknown_until_the_retry(shop, reader):

@@ -846,7 +846,7 @@ fn a_member_on_loopback_refuses_names_of_the_local_network_until_they_are_allowe
 
 #[test]
 fn a_relay_with_a_wrong_password_exits_although_no_row_is_due() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     Person::new(&server).enable_access_control();
     let operator = Person::new(&server);
     let url = crate::relay::create_outbox(operator.home.path(), "");

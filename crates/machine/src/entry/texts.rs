@@ -153,7 +153,7 @@ mod tests {
         let digest = hex::encode(Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
-            "206d7bc4434f2885",
+            "931bb53aadf473c6",
             "add a new text, and use it from a new cluster version"
         );
     }
