@@ -762,8 +762,15 @@ class Background:
         if len(self._unfinished) >= BACKLOG_MAX:
             log.error("dropped %s: %d calls are already waiting for a server", label, BACKLOG_MAX)
             return False
-        self._unfinished[make] = began
-        self._start(self._finish(make))
+
+        unstarted = [make]
+        try:
+            self._unfinished[make] = began
+            self._start(self._finish(unstarted))
+        except SystemExit, KeyboardInterrupt:
+            # A signal may have prevented the start, and the exit is about to wait for this flow.
+            self._start(self._finish(unstarted))
+            raise
         return True
 
     async def _run(self, flow: Flow[None], slots: asyncio.Semaphore | None = None) -> None:
@@ -790,7 +797,12 @@ class Background:
             if lease.needs_renewal():
                 self._begin(self._run(flow))
 
-    async def _finish(self, make: Callable[[], Flow[None]]) -> None:
+    async def _finish(self, unstarted: list[Callable[[], Flow[None]]]) -> None:
+        """Takes the flow out of `unstarted`, so that a second start does nothing."""
+        if not unstarted:
+            return
+
+        make = unstarted.pop()
         slots = self._slots = self._slots or asyncio.Semaphore(BACKLOG_SLOTS)
         try:
             async with slots:
