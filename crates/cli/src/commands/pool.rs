@@ -21,7 +21,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure pool take concert 4 --key order-7
   tenure pool return concert 1 --key order-7 --refund credit-1
   tenure pool sales concert           the keys and their quantities
-  tenure pool delete concert";
+  tenure pool delete concert --force   forgets its sales too";
 
 const HEADINGS: &str = "POOL, CAPACITY, AVAILABLE, HELD, CONFIRMED, WAITING";
 

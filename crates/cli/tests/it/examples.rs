@@ -36,8 +36,9 @@ const PROGRAMS: [&str; 4] = ["psql", "mysql", "sqlite3", "make-report"];
 
 /// The setup script that creates what the examples of a command expect. A line `A=>B` in the
 /// script's output replaces A with B in the examples.
-const SETUP: [(&str, &str); 12] = [
+const SETUP: [(&str, &str); 13] = [
     ("get, kv get", "tenure put config/colour green"),
+    ("put, kv put", HELD_LOCK),
     ("queue work", "tenure queue put mails x"),
     ("job", DEAD_JOB),
     ("job", JOB_WITH_UNKNOWN_STEP),
@@ -50,6 +51,9 @@ const SETUP: [(&str, &str); 12] = [
     ("context, login", USERS),
     ("watch", "while tenure put config/a 1; do tenure lock jobs/a true; done"),
 ];
+const HELD_LOCK: &str = r#"tenure call sessions:create '{"id": "7", "ttl_ms": 600000}'
+    tenure call locks:acquire '{"name": "nightly", "session": "7"}' -o yaml |
+    sed -n 's/^token: /nightly:42=>nightly:/p' | tr -d '"'"#;
 const DEAD_JOB: &str = r#"id=$(tenure queue put mails x)
     token=$(tenure call queues:receive '{"queues": ["mails"]}' -o yaml | sed -n 's/.* token: //p')
     tenure call queues:nack "{\"id\": \"$id\", \"token\": $token, \"dead\": true}"
