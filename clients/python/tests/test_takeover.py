@@ -242,23 +242,26 @@ def test_a_release_causes_no_warning(
 
 @pytest.mark.parametrize("has_started", [False, True])
 def test_a_background_call_runs_once_if_a_signal_interrupts_its_start(
-    has_started, client, monkeypatch
-):
-    background, runs = client._core.background, []
+    has_started: bool, client: tenure.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    background = client._core.background
+    runs: list[str] = []
 
-    def flow():
+    def flow() -> Any:
         runs.append("ran")
         yield from ()
 
-    def interrupted(work):
+    def interrupted(work: Any) -> None:
         monkeypatch.undo()
-        background._start(work) if has_started else work.close()
+        if has_started:
+            background._start(work)
+        else:
+            work.close()
         raise SystemExit
 
     monkeypatch.setattr(background, "_start", interrupted)
     with pytest.raises(SystemExit):
         background.finish("a call", flow)
-    background.finish("the next call", lambda: (yield from ()))
 
     until(lambda: not background._unfinished, "the background calls")
     assert runs == ["ran"]

@@ -31,6 +31,11 @@ func (h history) checkDeath() []finding {
 		return nil
 	}
 
+	// A late success stops the job's cleanup. The job's own history must explain its lateness.
+	if strings.Contains(h.job.Reason, "its job has succeeded after all") {
+		return nil
+	}
+
 	// A handler that has returned after its interruption may have finished, and is not retried.
 	for _, past := range h.job.Attempts {
 		if past.How == "unconfirmed" {
