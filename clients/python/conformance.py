@@ -18,7 +18,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from dataclasses import asdict
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from queue import Queue
 from typing import Any
 
@@ -417,8 +417,11 @@ class Step:
                 self.client.put("compensated", "yes")
             return "caught"
 
-    def wait(self, attempt: object = None) -> Any:
-        return wait_value(self.a, begin_wait(self.job, self.a))
+    def call_without_work(self, attempt: object = None) -> Any:
+        value = begin_without_work(self.job, self.a)
+        if "patched" in self.a:
+            return self.run_list(patched_branch(self.a, value))
+        return value_without_work(self.a, value)
 
     def run(self) -> Any:
         a = self.a
@@ -431,8 +434,10 @@ class Step:
         if "ended" in a:
             return ended_fields(self.job)
         if "locked" in a:
-            with self.client.lock(a["locked"], ttl=600):
+            with self.client.lock(a["locked"], **lock_options(a)):
                 return self.run_list(a["steps"])
+        if "ignore" in a:
+            return ended_job(self.job).ignore(*a["ignore"])
 
         if "pause_ms" in a:
             return time.sleep(a["pause_ms"] / 1000)
@@ -447,7 +452,7 @@ class Step:
         if "keyless" in a:
             return self.call_keyless()
 
-        call = self.wait if is_wait(a) else self.step
+        call = self.call_without_work if lacks_work(a) else self.step
         if a.get("inside") == "step":
             return self.job.step("outer", call, ttl=600)
         if a.get("inside") == "once":
@@ -476,8 +481,7 @@ class Step:
         raise Undone
 
     def read_outcome(self) -> Any:
-        assert self.job.ended
-        outcome = self.job.ended.outcome(self.a["outcome"], settle_at(self.a.get("settle")))
+        outcome = ended_job(self.job).outcome(self.a["outcome"], settle_at(self.a.get("settle")))
         return outcome_value(outcome)
 
     def await_key(self, key: str) -> None:
@@ -500,6 +504,12 @@ class Step:
             self.client.enqueue("mails", self.a["name"])
         elif self.a["keyless"] == "update":
             self.client.update(self.a["name"], lambda _: "x")
+        elif self.a["keyless"] == "schedule":
+            self.client.schedule(self.a["name"]).run()
+        elif self.a["keyless"] == "publish":
+            self.client.change("configs:publish", {"key": self.a["name"], "content": "1"})
+        elif self.a["keyless"] == "put":
+            self.client.put(self.a["name"], "yes")
         else:
             self.client.counter(self.a["name"]).add()
 
@@ -549,8 +559,11 @@ class AsyncStep:
                 await self.client.put("compensated", "yes")
             return "caught"
 
-    async def wait(self, attempt: object = None) -> Any:
-        return wait_value(self.a, await begin_wait(self.job, self.a))
+    async def call_without_work(self, attempt: object = None) -> Any:
+        value = await begin_without_work(self.job, self.a)
+        if "patched" in self.a:
+            return await self.run_list(patched_branch(self.a, value))
+        return value_without_work(self.a, value)
 
     async def run(self) -> Any:
         a = self.a
@@ -563,8 +576,10 @@ class AsyncStep:
         if "ended" in a:
             return ended_fields(self.job)
         if "locked" in a:
-            async with self.client.lock(a["locked"], ttl=600):
+            async with self.client.lock(a["locked"], **lock_options(a)):
                 return await self.run_list(a["steps"])
+        if "ignore" in a:
+            return ended_job(self.job).ignore(*a["ignore"])
 
         if "pause_ms" in a:
             return await asyncio.sleep(a["pause_ms"] / 1000)
@@ -579,7 +594,7 @@ class AsyncStep:
         if "keyless" in a:
             return await self.call_keyless()
 
-        call = self.wait if is_wait(a) else self.step
+        call = self.call_without_work if lacks_work(a) else self.step
         if a.get("inside") == "step":
             return await self.job.step("outer", call, ttl=600)
         if a.get("inside") == "once":
@@ -614,10 +629,9 @@ class AsyncStep:
         raise Undone
 
     async def read_outcome(self) -> Any:
-        assert self.job.ended
         if settle := settle_at(self.a.get("settle")):
             settle = functools.partial(in_thread, settle)
-        outcome = await self.job.ended.outcome(self.a["outcome"], settle)
+        outcome = await ended_job(self.job).outcome(self.a["outcome"], settle)
         return outcome_value(outcome)
 
     async def await_key(self, key: str) -> None:
@@ -641,6 +655,12 @@ class AsyncStep:
             await self.client.enqueue("mails", self.a["name"])
         elif self.a["keyless"] == "update":
             await self.client.update(self.a["name"], lambda _: "x")
+        elif self.a["keyless"] == "schedule":
+            await self.client.schedule(self.a["name"]).run()
+        elif self.a["keyless"] == "publish":
+            await self.client.change("configs:publish", {"key": self.a["name"], "content": "1"})
+        elif self.a["keyless"] == "put":
+            await self.client.put(self.a["name"], "yes")
         else:
             await self.client.counter(self.a["name"]).add()
 
@@ -699,20 +719,45 @@ def in_thread(function: Callable[..., Any], *args: object) -> asyncio.Future[Any
     return asyncio.wrap_future(result)
 
 
-def is_wait(a: Args) -> bool:
-    return "wait_ms" in a or "sleep_ms" in a
+def lacks_work(a: Args) -> bool:
+    fields = ("wait_ms", "sleep_ms", "sleep_until_in_ms", "patched", "retire", "received")
+    return any(field in a for field in fields)
 
 
-def begin_wait(job: tenure.Job, a: Args) -> Any:
+def begin_without_work(job: tenure.Job, a: Args) -> Any:
+    if "patched" in a:
+        return job.patched(a["patched"])
+    if "retire" in a:
+        return job.retire(*a["retire"])
+    if "received" in a:
+        return ended_job(job).received(a["received"])
+    if "sleep_until_in_ms" in a:
+        when = datetime.now(UTC) + timedelta(milliseconds=a["sleep_until_in_ms"])
+        return job.sleep_until(a["name"], when)
     if "sleep_ms" in a:
         return job.sleep(a["name"], a["sleep_ms"] / 1000)
     return job.wait(a["name"], a["wait_ms"] / 1000)
 
 
-def wait_value(a: Args, value: Any) -> Any:
-    if "sleep_ms" in a:
-        return "slept"
-    return "timed-out" if value is None else value
+def value_without_work(a: Args, value: Any) -> Any:
+    if value is not None or "retire" in a:
+        return value
+    if "received" in a:
+        return "nothing"
+    return "timed-out" if "wait_ms" in a else "slept"
+
+
+def patched_branch(a: Args, is_patched: bool) -> Any:
+    return a.get("then" if is_patched else "otherwise", [])
+
+
+def ended_job(job: tenure.Job) -> tenure.EndedJob:
+    assert job.ended, "not a cleanup"
+    return job.ended
+
+
+def lock_options(a: Args) -> Args:
+    return {"ttl": 600, **{name: a[name] for name in ("around_steps", "shared") if name in a}}
 
 
 def step_options(a: Args) -> Args:
@@ -847,15 +892,19 @@ def work_generated(a: Args) -> None:
         handler = json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
         return handler["cleanup"] if job.ended else handler
 
+    def deployed_steps(handler: Args, response: str) -> Any:
+        versions = handler.get("versions")
+        return versions[int(response)] if versions else handler["steps"]
+
     def handle(job: tenure.Job) -> Any:
         handler = read_handler(job)
-        Step(job, handler["effect"], client).post(job.effect_key)
-        return run_steps(job, handler["steps"], client)
+        response = Step(job, handler["effect"], client).post(job.effect_key)
+        return run_steps(job, deployed_steps(handler, response), client)
 
     async def handle_async(job: tenure.Job) -> Any:
         handler = read_handler(job)
-        await AsyncStep(job, handler["effect"], async_client).post(job.effect_key)
-        return await run_steps_async(job, handler["steps"], async_client)
+        response = await AsyncStep(job, handler["effect"], async_client).post(job.effect_key)
+        return await run_steps_async(job, deployed_steps(handler, response), async_client)
 
     queues = [a[name] for name in ("queue", "cleanup_queue") if a.get(name)]
     options = keywords(a, "queue", "cleanup_queue", "url", "async")
@@ -907,7 +956,9 @@ class Work:
     def handle(self, job: tenure.Job) -> Any:
         a = self.a
         self.begin(job)
-        with client.lock(a["lock"], ttl=600) if "lock" in a else contextlib.nullcontext():
+        with contextlib.ExitStack() as blocks:
+            if "lock" in a:
+                blocks.enter_context(client.lock(a["lock"], ttl=600, around_steps=True))
             values = run_steps(job, a.get("steps", []), self.client)
         return self.finish(job, values)
 
@@ -982,7 +1033,8 @@ class AsyncWork(Work):
         self.begin(job)
         async with contextlib.AsyncExitStack() as blocks:
             if "lock" in a:
-                await blocks.enter_async_context(self.async_client.lock(a["lock"], ttl=600))
+                lock = self.async_client.lock(a["lock"], ttl=600, around_steps=True)
+                await blocks.enter_async_context(lock)
             values = await run_steps_async(job, a.get("steps", []), self.async_client)
 
         if any(a.get(blocking) for blocking in ("work_ms", "gives_up", "once", "url")):

@@ -217,3 +217,13 @@ def test_an_ended_attempt_enqueues_nothing(
         outcome(client, name, handle)
 
     assert f"{name}-children" not in [piece["queue"] for piece in pieces(network)]
+
+
+def test_the_first_payload_under_a_key_can_win(client: tenure.Client, name: str) -> None:
+    first = client.enqueue(name, "first", key=7)
+
+    [repeat] = client.enqueue_many(name, [tenure.NewJob("second", key=7, on_duplicate="first")])
+
+    assert repeat.id == first.id
+    with pytest.raises(tenure.MismatchError):
+        client.enqueue(name, "second", key=7, on_duplicate="return")

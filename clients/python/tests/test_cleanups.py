@@ -157,3 +157,45 @@ def test_an_empty_name_removes_the_setting(client: tenure.Client, name: str) -> 
     client.configure_queue(name, cleanup="")
 
     assert not death(client, name, Mock(side_effect=tenure.Reject)).get("cleanup")
+
+
+def test_an_ignored_step_counts_as_asked_about(client: tenure.Client, name: str) -> None:
+    cleanup = cleanup_of_transfer(client, name)
+
+    def clean_up(job: tenure.Job) -> bool:
+        assert job.ended
+        job.ended.ignore("transfer", "mail")
+        return job.ended.outcome("pay").is_done
+
+    with working(name, clean_up, False):
+        assert cleanup.result(wait=SOON) is False
+
+
+def test_a_misspelt_ignore_hides_no_step(client: tenure.Client, name: str) -> None:
+    cleanup = cleanup_of_transfer(client, name)
+
+    def clean_up(job: tenure.Job) -> None:
+        assert job.ended
+        job.ended.ignore("tranfser")
+        job.ended.outcome("pay")
+
+    with working(name, clean_up, False):
+        with pytest.raises(tenure.JobFailedError, match=f"{MISSED}.*`job.ended.ignore`"):
+            cleanup.result(wait=SOON)
+
+
+def test_a_cleanup_reads_what_a_wait_has_received(client: tenure.Client, name: str) -> None:
+    def book(job: tenure.Job) -> None:
+        client.job(job.id).send("paid", {"cents": 7})
+        job.wait("paid", 0)
+        raise tenure.Reject("no room")
+
+    async def clean_up(job: tenure.Job) -> list[Any]:
+        assert job.ended
+        return [await job.ended.received("paid"), await job.ended.received("refunded")]
+
+    client.configure_queue(f"{name}-bookings", cleanup=name)
+    cleanup = client.job(death(client, f"{name}-bookings", book)["cleanup"]["id"])
+
+    with working(name, clean_up, True):
+        assert cleanup.result(wait=SOON) == [{"cents": 7}, None]

@@ -64,7 +64,7 @@ def test_when_a_job_is_handed_over(
                 job.step("mail", mail, ttl=LONG)
                 hold.cancel()
         elif case.startswith("lock"):
-            with client.lock(name, ttl=LONG):
+            with client.lock(name, ttl=LONG, around_steps=True):
                 job.step("mail", mail, ttl=LONG)
         else:
             job.step("mail", mail, ttl=LONG)

@@ -920,3 +920,11 @@ def test_a_merge_needs_no_choice_if_its_payloads_cannot_differ(
 ) -> None:
     assert len({client.enqueue(name, empty, merge_key=1).id for empty in ("", b"", None)}) == 1
     client.schedule(name).put("@yearly", name, "products", merge_key="products")
+
+
+def test_a_queue_can_limit_the_rate_of_each_tenant(client: tenure.Client, name: str) -> None:
+    client.configure_queue(name, tenant_rate_limit=5, tenant_rate_period=60)
+
+    settings = client.read("queues:get", {"name": name})["queue"]["settings"]
+
+    assert (settings["tenant_rate_limit"], settings["tenant_rate_period_ms"]) == ("5", "60000")

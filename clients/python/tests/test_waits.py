@@ -8,12 +8,13 @@ import sqlite3
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import tenure
-from conftest import Network, guard_sql
+from conftest import Network, guard_sql, publish
 from patience import LONG, SOON, skip, until
 from tenure import testing
 from tenure._jobs import attempt
@@ -131,6 +132,8 @@ CHANGES: dict[str, Callable[[tenure.Client, str], object]] = {
     "next": lambda client, name: client.next(name),
     "restock": lambda client, name: client.pool(name).restock(1),
     "confirm": lambda client, name: client.reserve(name, ttl=LONG).confirm(),
+    "schedule": lambda client, name: client.schedule(name).run(),
+    "plain call": lambda client, name: publish(client, name, "1"),
     "job in a transaction": lambda c, name: c.transaction(tenure.Transaction().enqueue(name, "")),
     "add in a transaction": lambda c, name: c.transaction(tenure.Transaction().add(name)),
 }
@@ -142,6 +145,7 @@ def test_a_wait_does_not_begin_after_a_change_outside_of_steps(
 ) -> None:
     target = f"{name}-target"
     client.pool(target).create(2)
+    client.schedule(target).put("0 3 1 1 *", target)
 
     def handle(job: tenure.Job) -> None:
         job.step("change", lambda step: CHANGES[change](client, target) and None, ttl=LONG)
@@ -385,3 +389,20 @@ def test_an_unread_value_of_an_abandoned_handler_is_reported(
         until(lambda: on_error.call_count == 2, "the timeout and the death")
 
     assert_reported(job, on_error, caplog.messages)
+
+
+def test_a_job_sleeps_until_a_time(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> None:
+        job.sleep_until("past", datetime(1960, 1, 1, tzinfo=UTC))
+        job.sleep_until("arrival", datetime.now(UTC) + timedelta(days=3000))
+
+    job = client.enqueue(name, "")
+    with working(name, handle, False):
+        until(lambda: job.status().state == "sleeping")
+
+    assert list(job.status().waiting_for) == ["arrival"]
+
+
+def test_a_time_to_sleep_until_needs_its_zone(client: tenure.Client, name: str) -> None:
+    with pytest.raises(tenure.JobFailedError, match="use a datetime with a time zone"):
+        outcome(client, name, lambda job: job.sleep_until("arrival", datetime.now()), attempts=5)

@@ -155,6 +155,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         priority: int = 0,
         session: SessionBase | None = None,
         allow_transaction: bool = False,
+        around_steps: bool = False,
     ) -> L:
         """Returns the lock `name`, to use in a `with` block:
 
@@ -173,6 +174,9 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         session: the session that holds the lock. By default, the lock gets its own.
         allow_transaction: allows the lock inside a Django transaction, although it ends before the
             commit. By default, this raises `InvalidError`.
+        around_steps: allows a handler's steps under an exclusive lock. By default, a new step makes
+            the job dead, because a crash or an error releases the lock between two steps. Take the
+            lock inside one step instead, or give the jobs the same `group`.
         """
         body = _locks.lock_body(shared, permits, of, priority)
         return self._lock(
@@ -183,6 +187,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
             wait=wait,
             session=session,
             allow_transaction=allow_transaction,
+            around_steps=around_steps,
         )
 
     def leader(
@@ -194,6 +199,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         wait: Duration = math.inf,
         priority: int = 0,
         allow_transaction: bool = False,
+        around_steps: bool = False,
     ) -> L:
         """Returns the lock `name`, whose holder is the leader. Other candidates wait to take over:
 
@@ -206,7 +212,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         value: what `get_leader` returns to others, such as an address.
         ttl: how soon another candidate takes over if this process dies. The default is 15 s.
         wait: how many seconds to wait for the leadership. After that, `HeldError` is raised.
-        priority, allow_transaction: as in `lock`.
+        priority, allow_transaction, around_steps: as in `lock`.
         """
         body = _locks.campaign_body(value, priority)
         return self._lock(
@@ -217,6 +223,7 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
             wait=wait,
             call="leader",
             allow_transaction=allow_transaction,
+            around_steps=around_steps,
         )
 
     def worker(
@@ -247,8 +254,10 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
             server's limit of 12 hours. At the limit, `job.cancelled` becomes true, `job.check()`
             raises `JobTimeoutError`, and an asyncio handler is cancelled. A handler that returns
             without having seen any of these still completes its job. After 5 more seconds,
-            the worker abandons the handler, which may then overlap the next attempt. A timeout
-            does not prove that nothing was done: use `job.effect_key` or `job.token`.
+            the worker abandons the handler, which may then overlap the next attempt. If the job has
+            a `group`, the worker keeps it while that handler runs, for up to one more limit, or a
+            minute if that is longer. A timeout does not prove that nothing was done: use
+            `job.effect_key` or `job.token`.
         grace: how many seconds running jobs may continue when the worker is interrupted. After
             half of that, a job with a stored step is handed over to another worker before its next
             step, unless it has an unconfirmed reservation or `max_attempts=1`. A handler that is

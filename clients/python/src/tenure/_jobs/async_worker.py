@@ -202,8 +202,9 @@ class AsyncWorker(WorkerBase):
     """Runs the jobs of a queue in tasks. See `AsyncClient.worker`.
 
     Cancelling a handler does not stop a thread that it awaits, as with `asyncio.to_thread`. The
-    thread is abandoned, and the job runs again even if the thread finishes. So call `once` inside
-    the thread, or use `Client.worker` for blocking work.
+    thread is abandoned, and the job runs again even if the thread finishes. Its group does not wait
+    for the thread either. So call `once` inside the thread, or use `Client.worker` for blocking
+    work.
     """
 
     _database_check: asyncio.Future[None] | None = None
@@ -342,6 +343,7 @@ class AsyncWorker(WorkerBase):
         try:
             while not pool.drained.done() and self._has_time(self._grace.seconds):
                 await asyncio.wait([pool.drained], timeout=STOPPING_POLL)
+            await self._core.run_async(self._kept.wait())
         finally:
             self._log_cut_off_jobs()
             self._report_later()

@@ -176,6 +176,8 @@ class JobAttempt(LeaseOwner):
         # What a restart of the handler would lose or repeat.
         self._holds: list[Callable[[], bool]] = []
         self._locks: list[Callable[[], bool]] = []
+        self._new_locks: list[tuple[str, Callable[[], bool]]] = []
+        """The exclusive locks under which the handler has not called a step yet."""
         self._keyed_call = ""
         """The last call outside of steps that only an expiring key keeps from repeating."""
         self._change = ""
@@ -259,16 +261,17 @@ class JobAttempt(LeaseOwner):
 
         if step.is_wait:
             self._refuse_unless_alone(step)
-        else:
+        elif not step.is_step_change:
             self._hand_over_if_due(step)
-            self._refuse_if_after_unawaited_wait(step)
+        self._refuse_if_after_unawaited(step)
 
         if step.needs_unique_name:
             if step.name in self._used:
                 self.refuse(f"{step} is used twice: give each {step.kind} its own name")
             self._used.add(step.name)
 
-        self._acted_on.update(self._failures)
+        if not step.is_step_change:
+            self._acted_on.update(self._failures)
         self._step = step
 
     def admit_once(self, work: Work) -> None:
@@ -389,13 +392,14 @@ class JobAttempt(LeaseOwner):
             "wait, and would repeat the call. Move the call into a step"
         )
 
-    def _refuse_if_after_unawaited_wait(self, step: StepWork) -> None:
-        """The `await` was forgotten, or the wait is about to start in another task."""
+    def _refuse_if_after_unawaited(self, step: StepWork) -> None:
+        """The `await` was forgotten, or the other call is about to start in another task."""
         for other in self._unstarted.copy():
-            if other.is_wait:
+            if other.must_be_awaited_at_once and not (other.is_wait and step.is_wait):
+                hint = ". A value that arrives early is kept" if other.is_wait else ""
                 self.refuse(
                     f"{other} has not run before {step}: {_ONE_AT_A_TIME}, so await it "
-                    "where its outcome is needed. A value that arrives early is kept"
+                    f"where its outcome is needed{hint}"
                 )
 
     def refuse_unawaited(self, step: StepWork) -> NoReturn:
@@ -426,20 +430,24 @@ class JobAttempt(LeaseOwner):
         self.refuse(
             f"the step `{missed}` never began, but the cleanup has not asked about {listed}, "
             f"which did. If `{missed}` is misspelt, correct it. "
-            "Otherwise ask about each of those steps too, by its name"
+            "Otherwise ask about each of those steps too, by its name, "
+            "or pass those that need no undoing to `job.ended.ignore`"
         )
 
     # What a restart of the handler would lose or repeat.
 
     def note_keyed_call(self, call: str) -> None:
-        is_outside_of_steps = current_work() is self._scope
-        if is_outside_of_steps:
+        if self._is_outside_of_steps():
             self._keyed_call = call
 
     def note_change(self, change: str) -> None:
-        is_outside_of_steps = current_work() is self._scope
-        if is_outside_of_steps and not self._change:
+        if self._is_outside_of_steps() and not self._change:
             self._change = change
+
+    def _is_outside_of_steps(self) -> bool:
+        """A step makes its own calls in the handler's scope, as when it stores a decision."""
+        is_call_of_step = self._step is not None and self._caller() is self._handler
+        return current_work() is self._scope and not is_call_of_step
 
     @property
     def has_changed_outside_of_steps(self) -> bool:
@@ -453,10 +461,21 @@ class JobAttempt(LeaseOwner):
     def _has_open_hold(self) -> bool:
         return not all(has_ended() for has_ended in self._holds)
 
-    def note_lock(self, is_released: Callable[[], bool]) -> None:
+    def note_lock(self, is_released: Callable[[], bool], exclusive_name: str | None) -> None:
         with self._mutex:
             still_held = [other for other in self._locks if not other()]
             self._locks = [*still_held, is_released]
+
+            self._new_locks = [(name, other) for name, other in self._new_locks if not other()]
+            if exclusive_name is not None:
+                self._new_locks.append((exclusive_name, is_released))
+
+    def take_new_lock(self) -> str | None:
+        """Names an exclusive lock if the step that begins now is the first under it. Refusing a
+        later step would leave the work under the lock half done."""
+        with self._mutex:
+            locks, self._new_locks = self._new_locks, []
+        return next((name for name, is_released in locks if not is_released()), None)
 
     def holds_lock(self) -> bool:
         """A lost lock counts too, so that a mistake does not depend on the timing."""
@@ -602,6 +621,10 @@ class JobAttempt(LeaseOwner):
             step.scope.end(self.as_reported(error))
         else:
             step.scope.end(self.as_reported(self._interruption(step, error)))
+
+    def end_for_stop(self, refusal: RefusedError) -> NoReturn:
+        """Ends the attempt, because the server has stopped the job after a change of its steps."""
+        self._end_caller(self.as_reported(refusal))
 
     def refuse_arguments(self, mistake: Exception) -> NoReturn:
         # After an earlier error, the arguments may only be wrong because of that error.

@@ -10,20 +10,20 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from .._once.failures import decode_failure
-from .._once.results import decode, lacks_value
+from .._once.results import decode, json_or_text, lacks_value
 from .._once.settle import SettleResult, UnknownAttempt, check_settle, unknown_attempt_of
 from .._once.work import Once
 from .._transport.core import Core, Json
 from .._transport.errors import (
     FailedError,
-    InvalidError,
+    NotRetainedError,
     RefusedError,
     command_line,
     describe_job,
     refused,
 )
 from .._transport.flows import Flow
-from .steps import GuardedCoroutine, Placeholder, StepWork, ends_attempt_if_misused
+from .steps import GuardedCoroutine, Placeholder, StepWork, check_name, ends_attempt_if_misused
 
 if TYPE_CHECKING:
     from .job import Job
@@ -63,20 +63,34 @@ class EndedJob:
         settle: looks up an unknown outcome, as for a step. `NotDone()` means that it had no effect.
 
         A misspelt name looks like a step that never began. So after asking about such a step, the
-        cleanup must also have asked about all of `steps` before its next step or its return.
-        Otherwise it is dead.
+        cleanup must also have asked about all of `steps`, or passed them to `ignore`, before its
+        next step or its return. Otherwise it is dead.
 
         Like steps, these calls run one at a time, in the handler's own task or thread.
 
         An outcome that stays unknown ends the attempt with `AttemptEnded`, and so does any error.
         Without `settle`, the cleanup then waits for a person's decision.
         """
-        if not isinstance(name, str):
-            raise InvalidError(f"the name of the step is a {type(name).__name__}: use text")
+        check_name(name, "step")
         check_settle(settle, "ask")
 
         outcome: StepOutcome = self._steps.run(OutcomeRead(self, name, settle))
         return outcome
+
+    @ends_attempt_if_misused
+    def ignore(self, *names: str) -> None:
+        """Declares that these steps need no undoing, so that they count as asked about. This makes
+        no call and needs no `await`. An unknown outcome stays unknown."""
+        for name in names:
+            check_name(name, "step")
+            self._steps.attempt.note_asked(name, never_began=False)
+
+    @ends_attempt_if_misused
+    def received(self, name: str) -> Any:
+        """Returns the value that was sent to this job under `name`, as `Job.wait` would, or `None`
+        if there is none. It runs like `outcome`. In an `AsyncWorker`, await it."""
+        check_name(name, "wait")
+        return self._steps.run(ValueRead(self, name))
 
     def __repr__(self) -> str:
         return f"<EndedJob {self.id} of {self.queue}, {self.cause}>"
@@ -140,12 +154,7 @@ class OutcomeRead(StepWork):
         return OutcomeCoroutine(self, coroutine)
 
     def run(self, core: Core) -> Flow[Once]:
-        self.steps.begin_work(self)
-        try:
-            reply = yield from self._read_or_settle(core)
-            yield from self.steps.revive()
-        finally:
-            self.steps.end_work(self)
+        reply = yield from self.steps.request(self, self._read_or_settle(core))
 
         outcome = self._outcome_of(reply)
         never_began = reply["outcome"] == "no-effect" and self.name not in self._ended._begun_steps
@@ -202,6 +211,29 @@ class OutcomeRead(StepWork):
 
         detail = f"the outcome of {self.label} is unknown"
         return refused({"code": "NEEDS_RECONCILE", "detail": detail, "facts": facts})
+
+
+class ValueRead(StepWork):
+    """One call of `received`. It is tracked like a step whose work never begins."""
+
+    kind = "received"
+    needs_unique_name = False
+    must_be_awaited_at_once = True
+
+    def __init__(self, ended: EndedJob, name: str) -> None:
+        super().__init__(ended._steps, name, {"key": name}, lambda attempt: None, None, None)
+        cleanup = ended._cleanup
+        self._request = {"id": cleanup.id, "token": cleanup.token, "name": name, "wait": True}
+
+    def __str__(self) -> str:
+        return f"the value of `{self.name}`"
+
+    def run(self, core: Core) -> Flow[Once]:
+        try:
+            reply = yield from self.steps.request(self, core.read(_STEP_OUTCOME, self._request))
+        except NotRetainedError as error:
+            self.steps.attempt.refuse_missing_value(error)
+        return Once(json_or_text(reply["value"]) if reply["outcome"] == "received" else None)
 
 
 class OutcomeCoroutine(GuardedCoroutine):

@@ -196,7 +196,8 @@ def cancel(handle: JobHandleBase, reason: str = "") -> Flow[str]:
 
 def run_now(handle: JobHandleBase) -> Flow[bool]:
     """Ends the job's delay, backoff, snooze or sleep, but not a wait for a value or a decision.
-    Returns whether it has ended a pause. Raises `NotFoundError` for an unknown job."""
+    A job that a change of its steps has stopped tries again. Returns whether it has ended a pause.
+    Raises `NotFoundError` for an unknown job."""
     try:
         response = yield from _change(handle, "/v1/jobs:run-now")
     except NotRetainedError:

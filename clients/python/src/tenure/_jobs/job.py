@@ -10,6 +10,7 @@ import contextlib
 import functools
 import json
 from collections.abc import Awaitable, Callable, Coroutine
+from datetime import datetime
 from typing import (
     Any,
     Literal,
@@ -30,7 +31,7 @@ from .._transport import traces
 from .._transport.clock import Duration
 from .._transport.context import BegunWork
 from .._transport.core import Core, Json, read_payload
-from .._transport.durations import milliseconds, seconds_of
+from .._transport.durations import milliseconds, seconds_of, unix_ms
 from .._transport.errors import (
     LostError,
     TenureError,
@@ -42,6 +43,8 @@ from .._transport.threads import mutex
 from .attempt import JobAttempt, StopReason
 from .cleanup import EndedJob
 from .handles import tick_of
+from .overtime import Overtime
+from .step_changes import Patch, Retirement
 from .steps import JobSteps, StepWork, Wait, ends_attempt_if_misused
 
 PROGRESS_BYTES_MAX = 16 << 10
@@ -73,6 +76,8 @@ class Job:
         self.attempt: int = job["attempt"]
         """1 for the first attempt."""
         self.max_attempts: int = job["max_attempts"]
+        """The job is dead if the attempt with this number fails. Each attempt that completes a new
+        step raises it, unless it is 1."""
         self.headers: dict[str, str] = job["headers"]
         self.last_error: str = job["last_error"]
         self.scheduled_at = tick_of(self.headers)
@@ -94,6 +99,8 @@ class Job:
         self.ended = EndedJob(self, job["ended"]) if job.get("ended") else None
         """If this job is a cleanup: the job that has ended badly. Cleanups are a preview."""
         self._cleanup_queue: str | None = job.get("cleanup_queue")
+        group = job.get("group")
+        self._overtime = Overtime(self._label, self.queue, group, timeout) if group else None
 
         # The worker sets these.
         self._latest_start: Callable[[], float] = lambda: began
@@ -108,6 +115,8 @@ class Job:
         self._result: Json = {}
         self._exits = False
         """The handler has called `sys.exit`."""
+        self._has_succeeded = False
+        """A handler in a thread has succeeded. If it is abandoned, that thread sends the ack."""
         self._needs_ack = False
         """An async handler has succeeded, and the background thread has not taken over its ack."""
         self._is_acknowledged = False
@@ -219,11 +228,13 @@ class Job:
         again, for 23 hours or for `retry_for`, and then the job waits. `skip`: after a crash, the
         step returns `None`.
         inserted: a deployment has added this step before steps that running jobs may have done.
-        Otherwise it looks like a renamed step, and those jobs pause until someone decides.
+        Otherwise it looks like a renamed step, and those jobs stop. It also runs for jobs that have
+        passed its place: to leave those out, use `patched`.
         retry_for, settle, ttl, allow_transaction: as in `once`.
 
         Steps run one at a time. Call this in the handler's own task or thread, and not inside a
-        step, a `once` or a `settle` function, or the job is dead.
+        step, a `once` or a `settle` function, or the job is dead. So it is if a new step is the
+        first under an exclusive lock that the handler has taken without `around_steps`.
 
         Every error but a stored failure ends the attempt with `AttemptEnded`. If the step runs
         elsewhere, needs a decision or meets a full server, the job waits without using an attempt.
@@ -249,23 +260,60 @@ class Job:
         again from its start, without using an attempt. Code outside of steps is repeated.
 
         name: as for a step, and different from the names of all steps, waits and sleeps.
-        timeout: seconds from the first call, up to 366 days. 0 only looks for the value.
+        timeout: seconds from the first call, up to ten years. 0 only looks for the value.
 
         A wait must stand alone, or the job is dead. Call it in the handler's own task or thread,
         while no step or `once` is running, and no lock or unconfirmed reservation is held. Before
-        it, call `once`, `enqueue`, `take`, `reserve` and `update`, and change counters, only inside
-        steps.
+        it, make every change that would repeat only inside a step, such as `once`, `enqueue`,
+        `take`, `update`, a counter's `add` or a schedule's `run`. A `put` is harmless.
+
+        Like a new step, a new wait stops a job whose handler has skipped what an earlier attempt
+        has done: see `patched` and `retire`.
         """
         request = {**receipt(self), "timeout_ms": _wait_ms(timeout, "timeout")}
         return self._steps.run(Wait(self._steps, "wait", name, request))
 
     @ends_attempt_if_misused
     def sleep(self, name: str, duration: Duration) -> Any:
-        """Suspends the job for `duration` seconds, up to 366 days. A negative duration counts as 0.
-        The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it.
+        """Suspends the job for `duration` seconds, up to ten years. A negative duration counts as
+        0. The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it.
         It is a preview."""
         request = {**receipt(self), "timeout_ms": _wait_ms(duration, "duration")}
         return self._steps.run(Wait(self._steps, "sleep", name, request))
+
+    @ends_attempt_if_misused
+    def sleep_until(self, name: str, when: datetime) -> Any:
+        """Like `sleep`, but until `when`: a `datetime` with a time zone, up to ten years ahead. The
+        time of the job's first call counts, and one in the past has elapsed at once."""
+        request = {**receipt(self), "until_unix_ms": unix_ms(when, "when")}
+        return self._steps.run(Wait(self._steps, "sleep", name, request))
+
+    @ends_attempt_if_misused
+    def patched(self, name: str) -> Any:
+        """Returns `True` if this job takes the code that a deployment has added here, and `False`
+        if it had already passed this place. In an `AsyncWorker`, await it.
+
+            if job.patched("identity"):
+                job.wait("identity", timeout=3600)
+
+            job.step("pay" if job.patched("pay") else "charge", charge)
+
+        name: names the change, like a step. The first decision for a name is stored, so every call
+        and every attempt agree. A step or a wait may have the same name. It counts towards the
+        job's 100 names.
+
+        Like a step, it runs alone in the handler's own task or thread, and any error ends the
+        attempt."""
+        return self._steps.run(Patch(self._steps, receipt(self), name))
+
+    @ends_attempt_if_misused
+    def retire(self, *names: str) -> Any:
+        """Declares that a deployment has removed these steps, waits or sleeps, so that no job stops
+        because its handler skips them. Call it before the next step, and keep it until those jobs
+        have ended. Their outcomes stay, and a cleanup still sees them.
+
+        It runs like `patched`. In an `AsyncWorker`, await it."""
+        return self._steps.run(Retirement(self._steps, receipt(self), names))
 
     def report_progress(self, text: str) -> None:
         """Shows the first 16 KiB of `text` in the job's status while this attempt runs. The newest
@@ -317,6 +365,23 @@ class Job:
     def _is_overdue(self) -> bool:
         return self._attempt.is_overdue(self._latest_start())
 
+    def _abandon_overdue(self) -> None:
+        """Stops the renewals of the handler's leases, and of the job unless it has overtime."""
+        overtime = self._overtime
+        if overtime is not None and self._attempt.has_started and not self._lease.has_ended():
+            self._attempt.ask_to_stop(StopReason.ABANDONED)
+            overtime.begin()
+            if not overtime.is_spent():
+                return
+            overtime.give_up()
+
+        self._attempt.abandon("it has timed out")
+
+    def _running_overtime(self) -> Overtime | None:
+        overtime = self._overtime
+        is_over = self._attempt.has_exited or self._lease.has_ended()
+        return overtime if overtime is not None and overtime.has_begun and not is_over else None
+
     def _send_heartbeats(self) -> Flow[None]:
         """Renews the lease until it ends, and then stops the handler."""
         heartbeat = functools.partial(self._core.renew, _HEARTBEAT, receipt(self))
@@ -333,8 +398,8 @@ class Job:
         if heartbeat["cancel_requested"]:
             self._request_cancel()
         if self._is_overdue() and not self._attempt.has_exited:
-            # The worker cannot abandon a handler that blocks its event loop, so give up the job.
-            self._attempt.abandon("it has timed out")
+            # The worker cannot abandon a handler that blocks its event loop, so do it here.
+            self._abandon_overdue()
         return int(heartbeat["remaining_ms"])
 
     def __repr__(self) -> str:

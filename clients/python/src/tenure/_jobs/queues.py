@@ -15,7 +15,7 @@ from .._once.results import to_json
 from .._transport import core, traces
 from .._transport.clock import Duration
 from .._transport.core import Core, Json, given
-from .._transport.durations import milliseconds
+from .._transport.durations import milliseconds, unix_ms
 from .._transport.errors import InvalidError, NotFoundError, describe_job, is_missing_namespace
 from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
 from .handles import EnqueuedJob
@@ -31,7 +31,12 @@ _DURATIONS = {
     "expire_after": "ttl_ms",
 }
 _MERGE_UNTIL = {"started": "UNTIL_STARTED", "done": "UNTIL_DONE"}
-_ON_DUPLICATE = {"return": "RETURN_EXISTING", "replace": "REPLACE_PAYLOAD", "error": "ERROR"}
+_ON_DUPLICATE = {
+    "return": "RETURN_EXISTING",
+    "first": "KEEP_FIRST",
+    "replace": "REPLACE_PAYLOAD",
+    "error": "ERROR",
+}
 
 
 class ScheduledJobOptions(TypedDict, total=False):
@@ -52,7 +57,7 @@ class JobOptions(ScheduledJobOptions, total=False):
     at: datetime | None
     key: Id | None
     key_retention: Duration | None
-    on_duplicate: Literal["return", "replace", "error"]
+    on_duplicate: Literal["return", "first", "replace", "error"]
 
 
 def enqueue(
@@ -79,27 +84,30 @@ def enqueue(
     delay: how many seconds to wait before the job may run.
     at: when the job may run, instead of `delay`: a `datetime` with a time zone.
     key: an idempotency key, such as the order's id. A repeat returns the first job, even
-    after that has ended. Another payload raises `MismatchError`. As in `once`, a key that looks
-    like a mistake raises `InvalidError`. If the first job is dead or cancelled, a warning is
-    logged.
+    after that has ended. Another payload raises `MismatchError`, unless `on_duplicate` is `first`.
+    As in `once`, a key that looks like a mistake raises `InvalidError`. If the first job is dead or
+    cancelled, a warning is logged.
     key_retention: how many seconds the key stays used after the job has ended: at least 60, or
     `math.inf`. The default is 7 days.
     merge_key: for work that recurs, instead of `key`. While a job has this merge key, no second one
     is added. With a payload, `on_duplicate` must say which of the two payloads wins.
     merge_until: a job keeps its merge key until it has `started`, the default, or is `done`.
     on_duplicate: what happens if the key or merge key is taken. `return`, the default: the call
-    returns that job. `replace`: it also replaces the payload of a job with the merge key that
-    has not started. `error`: it raises `DuplicateError`.
+    returns that job. `first`: it does so even if the job with the `key` has another payload, which
+    stays. `replace`: it also replaces the payload of a job with the merge key that has not started.
+    `error`: it raises `DuplicateError`.
     priority: -8 to 7, by default 0. Jobs with a higher priority run first.
     group: jobs of the same group run one after the other, in order.
     tenant: the customer or team that the job belongs to. Tenants are served round robin.
-    max_attempts: 1 to 1,000. The default is the queue's setting, initially 20.
+    max_attempts: 1 to 1,000. The default is the queue's setting, initially 20. An attempt that
+    completes a new step does not count, unless this is 1.
     headers: up to 64 names and values, which the handler reads as `job.headers`.
     visibility: after how many seconds another worker gets the job if its worker dies. The default
     is the queue's setting, initially 30.
     retention: how many seconds a finished job can still be read. The default is the queue's
     setting, initially a day.
     expire_after: the job is dead unless it starts within this many seconds. By default, it waits.
+    The limit ends once a step is done or may be, or a wait has begun.
     """
     added = yield from add_job(on, queue, payload, options, fence, allow_transaction)
     return EnqueuedJob(on._core, queue, options.get("key"), added)
@@ -147,6 +155,8 @@ def configure_queue(
     *,
     rate_limit: int | None = None,
     rate_period: Duration | None = None,
+    tenant_rate_limit: int | None = None,
+    tenant_rate_period: Duration | None = None,
     in_flight: int | None = None,
     tenant_in_flight: int | None = None,
     max_attempts: int | None = None,
@@ -167,6 +177,8 @@ def configure_queue(
     rate_limit: how many jobs may start in any `rate_period`, over all workers and including
     retries. They are spread evenly. Initially 0, which means no limit.
     rate_period: 0.1 seconds to a day, initially 1.
+    tenant_rate_limit, tenant_rate_period: the same limit for the jobs of each tenant. A tenant at
+    its limit delays no other, and jobs without a tenant have no such limit.
     in_flight: how many jobs may run at the same time. Initially 0, which means no limit.
     tenant_in_flight: the same limit for the jobs of each tenant.
     max_attempts: 1 to 1,000, initially 20.
@@ -186,6 +198,7 @@ def configure_queue(
     """
     settings = given(
         rate_limit=rate_limit,
+        tenant_rate_limit=tenant_rate_limit,
         in_flight=in_flight,
         tenant_in_flight=tenant_in_flight,
         max_attempts=max_attempts,
@@ -197,6 +210,7 @@ def configure_queue(
     )
     durations = given(
         rate_period=rate_period,
+        tenant_rate_period=tenant_rate_period,
         backoff_first=backoff_first,
         backoff_max=backoff_max,
         visibility=visibility,
@@ -219,7 +233,7 @@ def new_job(payload: object, options: ScheduledJobOptions) -> Json:
         if name in job:
             job[field] = milliseconds(job.pop(name), name)
     if "at" in job:
-        job["run_at_unix_ms"] = _unix_ms(job.pop("at"))
+        job["run_at_unix_ms"] = unix_ms(job.pop("at"), "at")
     if "merge_key" in job:
         if "key" in job:
             raise InvalidError("use key or merge_key, not both")
@@ -254,14 +268,8 @@ def check_payload_size(encoded: bytes) -> None:
         )
 
 
-def _unix_ms(at: object) -> int:
-    if not isinstance(at, datetime) or at.utcoffset() is None:
-        raise InvalidError(f"at is {at!r}: use a datetime with a time zone")
-    return max(round(at.timestamp() * 1000), 0)
-
-
-def _time(unix_ms: str) -> datetime:
-    return datetime.fromtimestamp(int(unix_ms) / 1000, UTC)
+def _time(ms: str) -> datetime:
+    return datetime.fromtimestamp(int(ms) / 1000, UTC)
 
 
 def _choice(label: str, value: str, choices: dict[str, str]) -> str:
@@ -352,7 +360,7 @@ def get(schedule: Handle) -> Flow[ScheduleInfo | None]:
         queue=info["queue"],
         paused=info["paused"],
         state=info["state"],
-        next=[_time(unix_ms) for unix_ms in info["next_unix_ms"]],
+        next=[_time(ms) for ms in info["next_unix_ms"]],
         missed=[
             MissedTicks(_time(it["first_unix_ms"]), _time(it["last_unix_ms"]), int(it["count"]))
             for it in info["missed"]
@@ -379,7 +387,8 @@ def run(schedule: Handle, *, at: datetime | None = None, force: bool = False) ->
     test server accepts a future time.
     force: also runs a past tick that is not listed as missed. Its job may have run before.
     """
-    body = given(name=schedule.name, at_unix_ms=None if at is None else _unix_ms(at), force=force)
+    at_unix_ms = None if at is None else unix_ms(at, "at")
+    body = given(name=schedule.name, at_unix_ms=at_unix_ms, force=force)
     response = yield from schedule._core.change("/v1/schedules:run", body)
     return str(response["job"]["id"])
 

@@ -104,12 +104,15 @@ class JobSteps:
         attempt = self.attempt
         try:
             attempt.admit(step)
+            if step.kind == "step" and (lock := attempt.take_new_lock()):
+                step.body["under_lock"] = lock
 
             began = now()
             # The handler may have switched to another context, such as that of another job.
             with attempt.calling_scope().current():
                 outcome = yield from step.run(self._job._core)
-            attempt.note_stored(duration=now() - began)
+            if not step.is_step_change:
+                attempt.note_stored(duration=now() - began)
         except BaseException as error:
             yield from self._end_with(step, error)
             raise
@@ -154,19 +157,21 @@ class JobSteps:
         return json_or_text(outcome["value"]) if outcome["state"] == "received" else None
 
     def _read_outcome(self, wait: Wait) -> Flow[Json]:
-        """Counts as work in progress, so that an outage does not cancel the handler."""
-        job = self._job
         request = wait.request
         if self.attempt.has_changed_outside_of_steps:
             request = {**request, "resume_only": True}
+        return self.request(wait, self._job._core.change("/v1/jobs:wait", request))
 
-        self.begin_work(wait)
+    def request(self, step: StepWork, call: Flow[Json]) -> Flow[Json]:
+        """Makes the call of a step without work. That counts as work in progress, so that an outage
+        does not cancel the handler."""
+        self.begin_work(step)
         try:
-            outcome = yield from job._core.change("/v1/jobs:wait", request)
-            yield from job._revive()
-            return outcome
+            reply = yield from call
+            yield from self.revive()
+            return reply
         finally:
-            self.end_work(wait)
+            self.end_work(step)
 
     def _report_if_late(self, step: StepWork) -> Flow[None]:
         """Reports a branch that a success or a suspension has left behind."""
@@ -206,8 +211,12 @@ class JobSteps:
     def note_change(self, change: str) -> None:
         self.attempt.note_change(change)
 
-    def note_lock(self, is_released: Callable[[], bool]) -> None:
-        self.attempt.note_lock(is_released)
+    def check_refusal(self, refusal: RefusedError) -> None:
+        if refusal.code == "IN_FLIGHT" and "unreplayed" in refusal.facts:
+            self.attempt.end_for_stop(refusal)
+
+    def note_lock(self, is_released: Callable[[], bool], exclusive_name: str | None) -> None:
+        self.attempt.note_lock(is_released, exclusive_name)
 
     def note_hold(self, has_ended: Callable[[], bool]) -> None:
         self.attempt.note_hold(has_ended)
@@ -274,11 +283,20 @@ def ends_attempt_if_misused[F: Callable[..., Any]](step: F) -> F:
     return cast(F, checked)
 
 
+def check_name(name: object, kind: str) -> None:
+    if not isinstance(name, str):
+        raise InvalidError(f"the name of the {kind} is a {type(name).__name__}: use text")
+
+
 class StepWork(Work):
     """How the work of a step differs from that of `once`."""
 
     kind = "step"
     needs_unique_name = True
+    must_be_awaited_at_once = False
+    """Whether an async handler could take the coroutine for the outcome, and continue."""
+    is_step_change = False
+    """Whether this is a call of `step_changes.py`, which has no outcome that a job builds on."""
 
     def __init__(self, steps: JobSteps, name: str, *work: Any) -> None:
         super().__init__(*work)
@@ -296,7 +314,7 @@ class StepWork(Work):
 
     def guard(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         """Returns what an async handler gets from its call."""
-        return coroutine
+        return GuardedCoroutine(self, coroutine) if self.must_be_awaited_at_once else coroutine
 
     def declares(self, error: BaseException) -> bool:
         return issubclass(type(error), Reject) or super().declares(error)
@@ -366,17 +384,13 @@ class Wait(StepWork):
     """A wait or a sleep. It is tracked like a step whose work never begins."""
 
     is_wait = True
+    must_be_awaited_at_once = True
 
     def __init__(self, steps: JobSteps, kind: str, name: str, request: Json) -> None:
-        if not isinstance(name, str):
-            raise InvalidError(f"the name of the {kind} is a {type(name).__name__}: use text")
-
+        check_name(name, kind)
         super().__init__(steps, name, {"key": name}, lambda attempt: None, None, None)
         self.kind = kind
         self.request = {**request, "name": name, "sleep": kind == "sleep"}
-
-    def guard(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
-        return GuardedCoroutine(self, coroutine)
 
 
 class GuardedCoroutine(Coroutine[Any, Any, Any]):

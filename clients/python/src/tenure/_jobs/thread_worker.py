@@ -49,7 +49,6 @@ class Worker(WorkerBase):
         """Calls the handler in this thread. Raises `Abandoned` if the worker has given up on the
         handler in the meantime."""
         self._threads[job] = threading.current_thread()
-        is_done = False
         try:
             django_db.close_old()
             django_db.close_broken()
@@ -58,7 +57,7 @@ class Worker(WorkerBase):
                 result = has_run(self._handlers[job.queue](job))
                 job._attempt.check_return()
                 self._set_result(job, result)
-            is_done = job._attempt.result_counts()
+                job._has_succeeded = job._attempt.result_counts()
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
             # after another.
@@ -68,7 +67,7 @@ class Worker(WorkerBase):
 
             was_abandoned = self._threads.pop(job, None) is None
             if was_abandoned:
-                if is_done:
+                if job._has_succeeded:
                     self._core.run(self._ack_late(job))
                 raise Abandoned
 
@@ -119,6 +118,8 @@ class Worker(WorkerBase):
         else:
             if sigterm.is_pending:
                 self._shut_down(receiver, pool)
+            else:
+                self._core.run(self._kept.wait())
         finally:
             self._report_later()
             pool.close()
@@ -134,6 +135,7 @@ class Worker(WorkerBase):
         try:
             while not pool.drained.is_set() and self._has_time(self._grace.seconds):
                 self._supervise(receiver, pool)
+            self._core.run(self._kept.wait())
         finally:
             self._log_cut_off_jobs()
         self._interrupt_handlers(pool)

@@ -21,7 +21,8 @@ back the jobs that it gave to the calls in between, so a lost response costs no 
 Each attempt has a time limit. When it passes, the handler is cancelled, and the heartbeats continue
 for a few seconds while it ends. Python cannot kill a thread or a task, so a handler that keeps
 running is abandoned: the attempt fails, and the worker takes the next job. A handler that returns
-late still completes its job, unless it has seen its cancellation.
+late still completes its job, unless it has seen its cancellation. The report for the job of a group
+waits for that handler: see `overtime.py`.
 
 A job can run twice: a worker may die after the work, or be frozen while another one takes over.
 Put each effect into a step, which is a `once` that belongs to the job: see `steps.py`. A job
@@ -77,6 +78,7 @@ from .attempt import EXPLICIT_ERRORS, GRACE, GracePeriod, Handover, Suspension
 from .handles import encode_result
 from .job import Job, receipt
 from .local_end import POLL_PAUSE
+from .overtime import KeptJobs
 from .slots import Call, Slots
 
 log = logging.getLogger("tenure")
@@ -220,6 +222,7 @@ class WorkerBase(HasCore):
         self._unreported: dict[Job, tuple[str, Json]] = {}
         """The outcomes that no server has received yet. A job that waits for a thread or task is
         here too, to be put back if it never gets one."""
+        self._kept = KeptJobs(self._grace)
         self._latest_start = -math.inf
         """When the newest handler has started."""
         self._has_dropped_result = False
@@ -554,12 +557,12 @@ class WorkerBase(HasCore):
             elif job._attempt.is_interrupted and not isinstance(error, EXPLICIT_ERRORS):
                 self._core.deliver_later(reports.NACK, reports.nack_interrupted(job))
             elif release := reports.release(error, job):
-                yield from self._report(job, reports.RELEASE, release)
+                yield from self._report_or_keep(job, reports.RELEASE, release)
             else:
-                yield from self._report(job, reports.NACK, reports.nack(error, job))
+                yield from self._report_or_keep(job, reports.NACK, reports.nack(error, job))
         finally:
             job._attempt.note_reported()
-            if not is_done:
+            if not is_done and job not in self._kept:
                 job._lease.end("this worker is done with it")
         return is_done
 
@@ -601,7 +604,7 @@ class WorkerBase(HasCore):
         if _is_planned_pause(error, job):
             return
         if isinstance(error, RefusedError) and "unreplayed" in error.facts:
-            log.error("%s of `%s` is paused: %s", job._label, job.queue, error)
+            log.warning("%s of `%s` is paused: %s", job._label, job.queue, error)
             return
         if reports.release(error, job):
             message = "%s returns to `%s` without using an attempt: %s"
@@ -625,6 +628,12 @@ class WorkerBase(HasCore):
             except (Exception, SystemExit, AttemptEnded) as failure:
                 log_error(failure, "on_error of the worker of `%s` has failed", self._name)
 
+    def _report_or_keep(self, job: Job, path: str, body: Json) -> Flow[None]:
+        if overtime := job._running_overtime():
+            self._kept.keep(job, overtime, path, body)
+        else:
+            yield from self._report(job, path, body)
+
     def _report(self, job: Job, path: str, body: Json) -> Flow[None]:
         """Reports the outcome of a job, even after the worker has stopped."""
         self._unreported[job] = (path, body)
@@ -644,13 +653,15 @@ class WorkerBase(HasCore):
         yield from self._publish_unread_value(job, response)
 
     def _ack_late(self, job: Job) -> Flow[None]:
-        """Reports that an abandoned handler has succeeded. Its attempt has already failed."""
+        """Reports that an abandoned handler has succeeded, whether or not its job was kept."""
         path, body = reports.ack(job)
         try:
             response = yield from self._core.change(path, body, retry=False)
         except TenureError:
-            self._core.deliver_later(path, body, on_response=_unread_value_logger(job))
+            on_response = _unread_value_logger(job)
+            self._core.deliver_later(path, body, ends=job._lease, on_response=on_response)
         else:
+            job._lease.end("this worker is done with it")
             yield from self._publish_unread_value(job, response)
 
     def _has_time(self, grace: float) -> bool:
@@ -680,6 +691,7 @@ class WorkerBase(HasCore):
         the background thread."""
         for id in list(self._receivers):
             self._end_receiver(id)
+        self._kept.give_up()
         for job, (path, body) in self._unreported.copy().items():
             on_response = _unread_value_logger(job)
             self._core.deliver_later(path, body, self._quiet_since, job._lease, on_response)
@@ -732,10 +744,14 @@ def _is_planned_pause(error: Exception, job: Job) -> bool:
 
 
 def abandon_overdue(job: Job) -> NoReturn:
-    """Stops the heartbeats of a job whose handler does not end, and raises the timeout."""
-    job._attempt.abandon("it has timed out")
-    message = "the handler of %s of `%s` is still running after attempt %d timed out"
-    log.error(message + ", and may overlap the next attempt", job._label, job.queue, job.attempt)
+    """Abandons a handler that does not end, and raises the timeout."""
+    job._abandon_overdue()
+    if job._running_overtime() is None:
+        message = (
+            "the handler of %s of `%s` is still running after attempt %d timed out, "
+            "and may overlap the next attempt"
+        )
+        log.error(message, job._label, job.queue, job.attempt)
     raise job._attempt.timeout_error()
 
 

@@ -286,6 +286,7 @@ class LockBase(Redirectable):
         session: SessionBase | None = None,
         call: str = "lock",
         allow_transaction: bool = False,
+        around_steps: bool = False,
     ) -> None:
         if session is not None and ttl is not None:
             raise InvalidError("use ttl or session, not both: a session has its own ttl")
@@ -298,6 +299,8 @@ class LockBase(Redirectable):
         self._call = call
         self.name = name
         self._allow_transaction = allow_transaction
+        is_exclusive = body.get("mode") != "SHARED" and body.get("of", 1) == 1
+        self._refuses_steps = is_exclusive and not around_steps
         self._on_wait_renewal: RenewalHook | None = None
         self._may_renew_wait: Callable[[], bool] | None = None
 
@@ -375,7 +378,8 @@ def acquire[H: GrantBase](lock: LockBase, kind: type[H], claim: LockClaim) -> Fl
 
     # The work must not keep the grant alive.
     holding = held._holding
-    current_context().work.note_lock(lambda: holding.is_released)
+    exclusive_name = lock.name if lock._refuses_steps else None
+    current_context().work.note_lock(lambda: holding.is_released, exclusive_name)
     return held
 
 

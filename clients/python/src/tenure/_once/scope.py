@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from .._transport.context import BegunWork, Binding, RunningWork, current_context
 from .._transport.core import Json
-from .._transport.errors import AttemptEnded, describe
+from .._transport.errors import AttemptEnded, RefusedError, describe
 from .._transport.flows import Flow
 
 if TYPE_CHECKING:
@@ -45,7 +45,8 @@ class EnclosingJob(Protocol):
     # A scope passes these on from the call context: see `RunningWork`.
 
     def with_parent_job(self, path: str, body: Json) -> Json: ...
-    def note_lock(self, is_released: Callable[[], bool]) -> None: ...
+    def check_refusal(self, refusal: RefusedError) -> None: ...
+    def note_lock(self, is_released: Callable[[], bool], exclusive_name: str | None) -> None: ...
     def note_hold(self, has_ended: Callable[[], bool]) -> None: ...
 
 
@@ -114,9 +115,13 @@ class WorkScope(RunningWork):
         job = self.running_job()
         return body if job is None else job.with_parent_job(path, body)
 
-    def note_lock(self, is_released: Callable[[], bool]) -> None:
+    def check_refusal(self, refusal: RefusedError) -> None:
         if job := self.running_job():
-            job.note_lock(is_released)
+            job.check_refusal(refusal)
+
+    def note_lock(self, is_released: Callable[[], bool], exclusive_name: str | None) -> None:
+        if job := self.running_job():
+            job.note_lock(is_released, exclusive_name)
 
     def note_hold(self, has_ended: Callable[[], bool]) -> None:
         if job := self.running_job():

@@ -349,6 +349,8 @@ def begin(core: Core, body: Json, label: str) -> Flow[Attempt | Json]:
             # The server may have granted an attempt that will never run.
             report = f"the report that {label} never ran"
             core.background.finish(report, lambda: _undo_begin(core, body, request))
+        if isinstance(error, RefusedError):
+            context.work.check_refusal(error)
         raise
     request.done()
 
@@ -561,6 +563,9 @@ def once(
     after a rollback. By default, this raises `InvalidError`.
 
     Raises `FailedError` if a failure is stored under the key, as `tenure once` does for a command.
+
+    In a handler that has skipped a done step, a new key outside of steps stops the job with
+    `AttemptEnded`, as a new step does: see `Job.retire`.
     """
     core = on._core
     until = now() + seconds_of(wait, "wait")

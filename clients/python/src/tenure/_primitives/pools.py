@@ -11,7 +11,6 @@ from typing import Literal
 
 from .._leases.session import TTL
 from .._once.keys import Id, id_text, key_fields
-from .._once.scope import current_work
 from .._transport.clock import Duration, now
 from .._transport.context import current_context
 from .._transport.core import Json
@@ -131,8 +130,6 @@ def confirm(pool: Handle, key: Id, quantity: int = 1) -> Flow[None]:
     and `ConflictError` if the units were given back.
     """
     check_quantity(quantity)
-    if job := current_work().running_job():
-        job.note_change(f"a reservation of `{pool.name}`")
     body = {**_name(pool, key), "quantity": quantity}
     yield from pool._core.change("/v1/reservations:confirm", body)
 

@@ -7,6 +7,7 @@ the `CallContext`, and each call asks it:
 - How long may it wait out an outage? Begun work keeps trying after the client's timeout, because an
   error would repeat the work or need a person. New work loses nothing by failing.
 - Which job is its parent, and which locks guard or fence it?
+- Does its refusal end the job's attempt?
 
 The context is in a context variable. Tasks and `asyncio.to_thread` inherit it, but a thread that
 the program starts by itself usually does not.
@@ -27,7 +28,7 @@ from typing import (
 )
 
 from .clock import now
-from .errors import AttemptEnded
+from .errors import AttemptEnded, RefusedError
 
 if TYPE_CHECKING:
     from .core import Core
@@ -61,8 +62,11 @@ class RunningWork:
         must have the same body."""
         return body
 
-    def note_lock(self, is_released: Callable[[], bool]) -> None:
-        """The work has acquired a lock."""
+    def check_refusal(self, refusal: RefusedError) -> None:
+        """Raises `AttemptEnded` if the server has stopped the work's job by refusing this call."""
+
+    def note_lock(self, is_released: Callable[[], bool], exclusive_name: str | None) -> None:
+        """The work has acquired a lock. With `exclusive_name`, no new step may begin under it."""
 
     def note_hold(self, has_ended: Callable[[], bool]) -> None:
         """The work has made a reservation that is not confirmed yet."""

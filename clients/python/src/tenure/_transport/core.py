@@ -397,8 +397,8 @@ class Core:
     ) -> Flow[Json]:
         """Makes a change that happens at most once."""
         request = self.change_ids.request()
+        context = current_context()
         try:
-            context = current_context()
             body = {**context.work.with_parent_job(path, body), "request": request.meta}
             tries_max = None if retry else len(self.members)
             checks = context.loss_checks(path, body)
@@ -412,6 +412,9 @@ class Core:
                 loss_checks=checks,
             )
             return (yield from self._call(path, body, retries))
+        except RefusedError as refusal:
+            context.work.check_refusal(refusal)
+            raise
         finally:
             request.done()
 

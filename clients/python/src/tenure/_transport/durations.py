@@ -1,10 +1,10 @@
-"""The durations that programs pass: a number of seconds, or a `timedelta`."""
+"""The durations that programs pass, as seconds or a `timedelta`, and their points in time."""
 
 from __future__ import annotations
 
 import math
 import numbers
-from datetime import timedelta
+from datetime import datetime, timedelta
 from decimal import Decimal
 
 from .clock import Duration
@@ -42,3 +42,10 @@ def retention_ms(duration: Duration, label: str) -> int:
     """Like `milliseconds`, but accepts `math.inf`."""
     seconds = seconds_of(duration, label)
     return FOREVER_MS if seconds * 1000 >= FOREVER_MS else milliseconds(seconds, label)
+
+
+def unix_ms(at: object, label: str) -> int:
+    """Converts a time for the API. One before 1970 counts as 0."""
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise InvalidError(f"{label} is {at!r}: use a datetime with a time zone")
+    return max(round(at.timestamp() * 1000), 0)
