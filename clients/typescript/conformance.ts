@@ -173,6 +173,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       tenant: args.tenant,
       headers: args.headers,
       at: args.at_unix_ms && new Date(args.at_unix_ms),
+      ...keyed(args.key),
       mergeKey: args.merge_key,
       mergeUntil: args.merge_until,
       onDuplicate: args.on_duplicate,
@@ -189,10 +190,20 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "job.cancel": async (args) => ({ state: await handleOf(args).cancel(args.reason) }),
   "job.run_now": async (args) => ({ woken: await handleOf(args).runNow() }),
   "job.send": async (args) => ({ outcome: await handleOf(args).send(args.name, args.value) }),
-  "queue.configure": ({ queue, rate_limit, rate_period_ms, tenant_in_flight, cleanup }) =>
+  "queue.configure": ({
+    queue,
+    rate_limit,
+    rate_period_ms,
+    tenant_rate_limit,
+    tenant_rate_period_ms,
+    tenant_in_flight,
+    cleanup,
+  }) =>
     client.configureQueue(queue, {
       rateLimit: rate_limit,
       ratePeriod: ms(rate_period_ms),
+      tenantRateLimit: tenant_rate_limit,
+      tenantRatePeriod: ms(tenant_rate_period_ms),
       tenantInFlight: tenant_in_flight,
       cleanup,
     }),
@@ -214,7 +225,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const done = own.worker(queues ?? queue, options, async (job) => {
       for (const text of handler.progress ?? []) await job.progress(text);
       const run = () => steps && runHandler(own, job, steps);
-      const values = await (handler.lock ? client.lock(handler.lock, { ttl: "600s" }, run) : run());
+      const values = await (handler.lock ? client.lock(handler.lock, { ttl: "600s", aroundSteps: true }, run) : run());
       if (values === "declined") return values;
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       if (gives_up) {
@@ -245,9 +256,9 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const options = { concurrency, visibility: ms(visibility_ms), grace: ms(grace_ms), signal: tenure.stopSignal() };
     const done = client.worker(cleanup_queue ? [queue, cleanup_queue] : queue, options, async (job) => {
       const handler = JSON.parse(job.text.replaceAll("$delivery", `${url}/${job.token}`));
-      const { effect, steps } = job.ended ? handler.cleanup : handler;
-      await doStep(client, effect, job.effectKey);
-      return runHandler(client, job, steps);
+      const { effect, steps, versions } = job.ended ? handler.cleanup : handler;
+      const response = await doStep(client, effect, job.effectKey);
+      return runHandler(client, job, versions ? versions[Number(response)] : steps);
     });
     void done.then(() => process.exit());
   },
@@ -506,7 +517,10 @@ async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args): Pr
   if (entry.join) return Promise.all(entry.join.map(run));
   if (entry.ended) return describeEnded(job);
   if ("outcome" in entry) return branchOnOutcome(client, job, entry);
-  if (entry.locked) return client.lock(entry.locked, { ttl: "600s" }, () => run(entry.steps));
+  if (entry.locked) {
+    const options = { ttl: "600s", aroundSteps: entry.around_steps, shared: entry.shared };
+    return client.lock(entry.locked, options, () => run(entry.steps));
+  }
 
   if (entry.try) {
     try {
@@ -522,13 +536,48 @@ async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args): Pr
     await sleep(entry.pause_ms);
   } else if (entry.until_key) {
     while (!(await client.get(entry.until_key))) await sleep(20);
-  } else if (entry.keyed || entry.keyless) {
-    const call = () => (entry.keyed ? callWithKey : callWithoutKey)(client, entry);
-    await (entry.inside === "step" ? job.step(entry.name, { ttl: "600s", onUnknown: "retry" }, call) : call());
+  } else if (entry.ignore) {
+    endedJob(job).ignore(...entry.ignore);
   } else {
-    return runStep(client, job, entry);
+    return runAndCatch(client, job, entry);
   }
   return null;
+}
+
+async function runAndCatch(client: tenure.Client, job: tenure.Job, entry: Args): Promise<unknown> {
+  try {
+    if (!entry.keyed && !entry.keyless) return await callInside(client, job, entry, () => callJob(client, job, entry));
+
+    const call = () => (entry.keyed ? callWithKey : callWithoutKey)(client, entry);
+    await (entry.inside === "step" ? job.step(entry.name, { ttl: "600s", onUnknown: "retry" }, call) : call());
+    return null;
+  } catch (error) {
+    if (!entry.catch) throw error;
+    if (error instanceof tenure.FailedError) return { type: error.type, message: error.message, code: error.code };
+    await client.put("compensated", "yes").catch(() => {});
+    return "caught";
+  }
+}
+
+async function callJob(client: tenure.Client, job: tenure.Job, entry: Args): Promise<unknown> {
+  if ("patched" in entry) {
+    const branch = (await job.patched(entry.patched)) ? entry.then : entry.otherwise;
+    return runSteps(client, job, branch ?? []);
+  }
+  if ("retire" in entry) return job.retire(...entry.retire).then(() => null);
+  if ("received" in entry) return (await endedJob(job).received(entry.received)) ?? "nothing";
+
+  const { name, wait_ms, sleep_ms, sleep_until_in_ms } = entry;
+  if ("wait_ms" in entry) return (await job.wait(name, { ms: wait_ms })) ?? "timed-out";
+  if ("sleep_ms" in entry) await job.sleep(name, { ms: sleep_ms });
+  else if ("sleep_until_in_ms" in entry) await job.sleepUntil(name, new Date(Date.now() + sleep_until_in_ms));
+  else return runStep(client, job, entry);
+  return "slept";
+}
+
+function endedJob({ ended }: tenure.Job): tenure.EndedJob {
+  if (!ended) throw new Error("not a cleanup");
+  return ended;
 }
 
 function clientIn(namespace: string | undefined): tenure.Client {
@@ -542,9 +591,7 @@ function describeEnded({ ended }: tenure.Job): object | null {
 }
 
 async function branchOnOutcome(client: tenure.Client, job: tenure.Job, entry: Args): Promise<unknown> {
-  if (!job.ended) throw new Error("not a cleanup");
-
-  const reading = job.ended.outcome(entry.outcome, { settle: settleAt(entry.settle, String) });
+  const reading = endedJob(job).outcome(entry.outcome, { settle: settleAt(entry.settle, String) });
   const outcome = await reading.catch(async (error) => {
     if (!entry.catch) throw error;
     await client.put("compensated", "yes").catch(() => {});
@@ -568,6 +615,9 @@ async function callWithoutKey(client: tenure.Client, { keyless, name }: Args): P
   if (keyless === "enqueue") await client.enqueue("mails", name);
   if (keyless === "counter") await client.counter(name).add();
   if (keyless === "update") await client.update(name, () => "x");
+  if (keyless === "schedule") await client.schedule(name).run();
+  if (keyless === "publish") await client.change("configs:publish", { key: name, content: "1" });
+  if (keyless === "put") await client.put(name, "yes");
 }
 
 async function runStep(client: tenure.Client, job: tenure.Job, step: Args): Promise<unknown> {
@@ -588,24 +638,7 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args): Prom
     });
   };
 
-  try {
-    if ("wait_ms" in step || "sleep_ms" in step) {
-      return await callInside(client, job, step, () => runWait(job, step));
-    }
-    const call = async () => (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;
-    return await callInside(client, job, step, call);
-  } catch (error) {
-    if (!step.catch) throw error;
-    if (error instanceof tenure.FailedError) return { type: error.type, message: error.message, code: error.code };
-    await client.put("compensated", "yes").catch(() => {});
-    return "caught";
-  }
-}
-
-async function runWait(job: tenure.Job, step: Args): Promise<unknown> {
-  if ("wait_ms" in step) return (await job.wait(step.name, { ms: step.wait_ms })) ?? "timed-out";
-  await job.sleep(step.name, { ms: step.sleep_ms });
-  return "slept";
+  return (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;
 }
 
 async function callInside(client: tenure.Client, job: tenure.Job, { inside }: Args, call: () => Promise<unknown>) {

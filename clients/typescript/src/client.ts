@@ -6,7 +6,7 @@ import type { Job } from "./jobs/job.js";
 import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
 import { QUEUE_OPTIONS, type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
 import { Schedule } from "./jobs/schedule.js";
-import { UPDATE_CALL } from "./jobs/work-scope.js";
+import { UPDATE_CALL } from "./jobs/repeats.js";
 import { type Handler, work, WORKER_OPTIONS, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
 import { CAMPAIGN_OPTIONS, type CampaignOptions, runAsLeader } from "./leases/campaign.js";
 import { changeFenced, WRITE_OPTIONS, type WriteOptions } from "./leases/fence.js";

@@ -91,7 +91,7 @@ test("a handover needs a stored outcome, and spares a lock while another step fi
   attempt.noteStoredOutcome();
   assert(attempt.isHandoverDue(() => 0));
 
-  attempt.noteLock({ wasLost: false, session: { wasEnded: false } });
+  attempt.noteLock({ name: "account", refusesSteps: false, wasLost: false, session: { wasEnded: false } });
   assert(!attempt.isHandoverDue(() => 699));
   assert(attempt.isHandoverDue(() => 700));
 });

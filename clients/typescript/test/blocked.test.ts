@@ -320,6 +320,21 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     await program.says("LostError");
   });
 
+  test("the job of a group is lost only after its overtime, and both are logged", async () => {
+    const { id } = await client.enqueue("grouped", "", { group: "ada" });
+    const before = 'require("../package/jobs/overtime.js").overtimeLimit.minMs = 20_000;';
+    const workerOptions = { jobTimeout: "1s", visibility: "6s" };
+    const program = await untilBlocked("-e", source("grouped", { before, workerOptions }));
+
+    await program.says("the worker keeps the job");
+    await outlastLease(id);
+    await program.says("the worker gives up");
+    await untilExpired(id);
+
+    program.resume();
+    await program.says("LostError");
+  });
+
   test("a frozen process loses its job", async () => {
     const { id, program } = await blockOnJob("frozen", { workerOptions: { visibility: "3s" } });
 

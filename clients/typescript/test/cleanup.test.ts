@@ -151,3 +151,29 @@ test("a missed step lists at most ten others", async () => {
 
   assert.match(`${status.lastError}`, /about (`\w`, ){9}`\w` and 2 more, which did/);
 });
+
+test("an ignored step counts as asked about, unless its name is misspelt", async () => {
+  const ignoring = (name: string) =>
+    cleanup(async (job) => {
+      job.ended.ignore(name, "mail");
+      await job.ended.outcome("pay");
+    });
+
+  assert.equal((await ignoring("transfer")).state, "done");
+  assert.match(`${(await ignoring("tranfser")).lastError}`, /has not asked about `transfer`.*`job.ended.ignore`/);
+});
+
+test("a cleanup reads what a wait has received", async () => {
+  const { queue } = await payout(async (job) => {
+    await client.job(job.id).send("paid", { cents: 7 });
+    await job.wait("paid", 0);
+    throw new Reject("no room");
+  });
+
+  const values: unknown[] = [];
+  await attempt(`${queue}-cleanups`, async ({ ended }) => {
+    values.push(await ended?.received("paid"), await ended?.received("refunded"));
+  });
+
+  assert.deepEqual(values, [{ cents: 7 }, undefined]);
+});

@@ -659,3 +659,18 @@ describe("steps and results", () => {
     await assert.rejects(job.result(), { name: "JobFailedError", id: job.id });
   });
 });
+
+test("the first payload under a key can win", async () => {
+  const id = await add("first-wins", "first", { key: 7 });
+
+  assert.equal(await add("first-wins", "second", { key: 7, onDuplicate: "first" }), id);
+  await assert.rejects(add("first-wins", "second", { key: 7, onDuplicate: "return" }), { code: "MISMATCH" });
+});
+
+test("a queue can limit the rate of each tenant", async () => {
+  await client.configureQueue("hotels", { tenantRateLimit: 5, tenantRatePeriod: "1m" });
+
+  const { settings } = (await client.read<any>("queues:get", { name: "hotels" })).queue;
+
+  assert.deepEqual([settings.tenant_rate_limit, settings.tenant_rate_period_ms], ["5", "60000"]);
+});

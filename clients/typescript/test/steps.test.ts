@@ -262,7 +262,7 @@ describe("any other error of a step", { concurrency: true }, () => {
 
     await attempt(async (job) => {
       const charge = () => caught(job.step("charge", lose));
-      await caught(client.lock("ended", { ttl: LONG }, () => client.reserve("ended", charge)));
+      await caught(client.lock("ended", { ttl: LONG, aroundSteps: true }, () => client.reserve("ended", charge)));
       read = await stock.available();
 
       const calls = [

@@ -4,22 +4,15 @@ import assert from "node:assert/strict";
 import { AsyncResource } from "node:async_hooks";
 import { describe, test } from "node:test";
 
-import {
-  addToOutbox,
-  Client,
-  type EnqueuedJob,
-  type Handler,
-  InvalidError,
-  type Job,
-  Reject,
-  type WorkerOptions,
-} from "tenure-client";
+import { addToOutbox, Client, type EnqueuedJob, type Handler, InvalidError, type Job, Reject } from "tenure-client";
 
+import { deliverWith } from "./deliver.js";
 import { logged, logOf, warningsOf } from "./logs.js";
 import { LONG } from "./patience.js";
 import { Program, serve, soon, TestProxy, until } from "./server.js";
 
 const { client, address } = await serve();
+const deliver = deliverWith(client);
 
 let queues = 0;
 
@@ -30,19 +23,6 @@ const stepStates = async (job: EnqueuedJob) => (await read(job)).steps.map(({ st
 const nothing = () => {};
 /** Waits for the end of a wait without its knowledge. */
 const endUnawaited = (wait: Promise<unknown>) => Promise.prototype.then.call(wait, nothing, nothing);
-
-/** Delivers a job once, and returns its status afterwards. */
-async function deliver(handle: EnqueuedJob, handler: Handler, options?: WorkerOptions) {
-  const { queue } = await handle.status();
-  const stop = new AbortController();
-  const working = client.worker(queue, { signal: stop.signal, visibility: LONG, ...options }, (job) => {
-    stop.abort();
-    return handler(job);
-  });
-
-  await soon("the delivery", working);
-  return handle.status();
-}
 
 describe("a suspension", { concurrency: true }, () => {
   test("is not a failure, whatever the handler throws afterwards", async () => {
@@ -117,6 +97,14 @@ describe("a wait", { concurrency: true }, () => {
       /the counter `a` outside of a step/,
     ],
     "after a number from a sequence": [(job) => client.next("invoices").then(() => pause(job)), /sequence `invoices`/],
+    "after a run of a schedule": [
+      async (job) => {
+        await client.schedule("report").put("0 3 1 1 *", "reports", "");
+        await client.schedule("report").run();
+        await pause(job);
+      },
+      /the call `schedules:run` for `report` outside of a step/,
+    ],
     "after a reservation without a key": [
       async (job) => {
         await client.pool("rooms").create(1);
@@ -140,6 +128,10 @@ describe("a wait", { concurrency: true }, () => {
 
   const preludes: Record<string, Handler> = {
     "a step that has failed": (job) => job.step("a", decline).catch(nothing),
+    "reads and writes of keys": async (job) => {
+      await client.transaction({ then: [{ put: { key: job.id, value: "" } }, { delete: { key: "old" } }] });
+      await client.get(job.id);
+    },
     "the block of a lock": async (job) => {
       await using _held = await client.lock(job.id, { ttl: LONG });
     },
@@ -254,7 +246,7 @@ describe("a handle", { concurrency: true }, () => {
 
     assert.equal(state, "needs-decision");
     await assert.rejects(handle.result(), /has not replayed `charge`/);
-    assert.match(logOf(queue).join(), /has not replayed `charge`.*tenure queue continue/);
+    assert.match(logOf(queue).join(), /has not replayed `charge`.*`job.patched`/);
   });
 
   test("refuses values that would not arrive as they are", async () => {
@@ -311,5 +303,23 @@ describe("a job that dies of an unread value", { concurrency: true }, () => {
       assert.match(`${errors.at(-1)}`, /is dead: its handler has returned without reading/);
       assert.equal(logged.filter((message) => message.includes(`redrive ${queue}\``)).length, 1);
     });
+  }
+});
+
+test("a job sleeps until a time", async () => {
+  const { state, waitingFor } = await deliver(await newJob(), async (job) => {
+    await job.sleepUntil("past", new Date("1960-01-01"));
+    await job.sleepUntil("arrival", new Date(Date.now() + 3000 * 86_400_000));
+  });
+
+  assert.deepEqual([state, waitingFor], ["sleeping", ["arrival"]]);
+});
+
+test("the time to sleep until must be a valid date", async () => {
+  for (const when of [new Date("soon"), Date.now(), "2030-01-01"]) {
+    const { state, lastError } = await deliver(await newJob(), (job) => job.sleepUntil("arrival", when as Date));
+
+    assert.equal(state, "dead");
+    assert.match(`${lastError}`, /sleepUntil: /);
   }
 });

@@ -47,9 +47,9 @@ const LISTED_STEPS_MAX = 10;
 export type Phase = "running" | "ended" | "draining" | "closed";
 export type StopLevel = "none" | "requested" | "stopped" | "abandoned";
 
-/** A step, a wait, a `once` outside of steps, or a cleanup's read of an outcome. */
+/** A step, a wait, a `once` outside of steps, a change of steps, or a read of a cleanup. */
 export interface HandlerCall {
-  readonly kind: "step" | "once" | "wait" | "sleep" | "outcome";
+  readonly kind: "step" | "once" | "wait" | "sleep" | "patch" | "retire" | "outcome" | "received";
   readonly name: string;
   /** Not set for a `once`, which may outlive the handler. */
   promise?: { readonly isAwaited: boolean; readonly ended: Promise<void> };
@@ -186,7 +186,9 @@ export class AttemptState implements LeaseOwner {
   // What the handler has called.
   /** The steps and waits, by name. */
   readonly #begun = new Map<string, HandlerCall>();
-  /** The step, wait or read of an outcome that is in progress. */
+  /** The calls without a name of their own whose promise a handler could take for a value. */
+  readonly #questions: HandlerCall[] = [];
+  /** The step, wait or other call without work that is in progress. */
   #currentStep: HandlerCall | undefined;
   readonly #runningOnces = new Set<HandlerCall>();
   /** The first call with a key outside of steps. No wait may follow it. */
@@ -201,6 +203,8 @@ export class AttemptState implements LeaseOwner {
 
   // What it holds. A lock counts until its release, even if it is lost.
   readonly #locks = new Set<HeldLock>();
+  /** The exclusive locks under which the handler has not called a step yet. */
+  readonly #newLocks = new Set<HeldLock>();
   readonly #holds = new Set<object>();
   readonly #abandonListeners = new Set<() => void>();
 
@@ -308,7 +312,7 @@ export class AttemptState implements LeaseOwner {
   }
 
   /**
-   * Begins a step, a wait or a read of an outcome, or throws if the handler must not call it now.
+   * Begins a step or a call without work, or throws if the handler must not call it now.
    * `enclosingWork` is the label of the step or `once` that has made the call, if any.
    */
   beginStep(call: HandlerCall, enclosingWork?: string): void {
@@ -324,6 +328,9 @@ export class AttemptState implements LeaseOwner {
       const advice = `steps and waits run one at a time, so await each before you call the next. ${PARALLEL_HINT}`;
       throw this.endForMistake(call, `${labelOf(call)} runs beside ${labelOf(this.#currentStep)}: ${advice}`);
     }
+
+    this.#requireQuestionsAwaited();
+    if (call.kind === "patch" || call.kind === "received") this.#questions.push(call);
 
     if (isWait(call)) this.#requireSuspendable(call);
     if (call.kind === "step") {
@@ -350,11 +357,11 @@ export class AttemptState implements LeaseOwner {
     this.#runningOnces.delete(once);
   }
 
-  noteKeyedCall(method: string | undefined): void {
+  noteKeyedCall(method: string): void {
     this.#keyedCall ??= method;
   }
 
-  noteKeylessChange(description: string | undefined): void {
+  noteKeylessChange(description: string): void {
     this.#keylessChange ??= description;
   }
 
@@ -448,6 +455,14 @@ export class AttemptState implements LeaseOwner {
     throw this.endForMistake(forgotten, `${labelOf(forgotten)} is not awaited: ${hint}`);
   }
 
+  /** A promise is true, and is not `undefined`, so the handler has taken a branch at random. */
+  #requireQuestionsAwaited(): void {
+    const forgotten = this.#questions.find(({ promise }) => !promise?.isAwaited);
+    if (!forgotten) return;
+
+    throw this.endForMistake(forgotten, `${labelOf(forgotten)} is not awaited: await it where its outcome is needed`);
+  }
+
   // A cleanup that misses a step must ask about all the others.
 
   /** Records that this is a cleanup, whose ended job has begun these steps. */
@@ -456,8 +471,12 @@ export class AttemptState implements LeaseOwner {
   }
 
   noteAsked(question: HandlerCall, { neverBegan }: { neverBegan: boolean }): void {
-    this.#unaskedSteps = this.#unaskedSteps.filter((name) => name !== question.name);
+    this.noteIgnored([question.name]);
     if (neverBegan) this.#missedStep ??= question;
+  }
+
+  noteIgnored(names: readonly string[]): void {
+    this.#unaskedSteps = this.#unaskedSteps.filter((name) => !names.includes(name));
   }
 
   /** A misspelt name looks like a step that never began. The real step is then left over. */
@@ -473,7 +492,8 @@ export class AttemptState implements LeaseOwner {
       missed,
       `the step \`${missed.name}\` never began, but the cleanup has not asked about ${listed}, ` +
         `which did. If \`${missed.name}\` is misspelt, correct it. ` +
-        "Otherwise ask about each of those steps too, by its name",
+        "Otherwise ask about each of those steps too, by its name, " +
+        "or pass those that need no undoing to `job.ended.ignore`",
     );
   }
 
@@ -517,6 +537,17 @@ export class AttemptState implements LeaseOwner {
 
   noteLock(lock: HeldLock): void {
     this.#locks.add(lock);
+    if (lock.refusesSteps) this.#newLocks.add(lock);
+  }
+
+  /**
+   * Names an exclusive lock if the step that begins now is the first under it. Refusing a later
+   * step would leave the work under the lock half done.
+   */
+  takeNewLock(): string | undefined {
+    const lock = [...this.#newLocks].find(({ session }) => !session.wasEnded);
+    this.#newLocks.clear();
+    return lock?.name;
   }
 
   noteHold(hold: object): void {
@@ -525,6 +556,7 @@ export class AttemptState implements LeaseOwner {
 
   noteRelease(lockOrHold: object): void {
     this.#locks.delete(lockOrHold as HeldLock);
+    this.#newLocks.delete(lockOrHold as HeldLock);
     this.#holds.delete(lockOrHold);
   }
 
@@ -572,6 +604,7 @@ export class AttemptState implements LeaseOwner {
   requireSuccess(): void {
     if (this.#endedBy) throw this.#endedBy;
     this.#requireWaitsAwaited();
+    this.#requireQuestionsAwaited();
     // A handler that has given up on request had no chance to ask its remaining questions.
     if (this.stop.completion !== "gave-up") this.#requireNoMissedStep();
 
@@ -637,7 +670,7 @@ export class AttemptState implements LeaseOwner {
     if (uncaughtFailure(error)) return true;
 
     // A handler that has forgotten an `await` may have rejected the job because of that.
-    const isAllAwaited = [...this.#begun.values()].every(({ promise }) => promise?.isAwaited);
+    const isAllAwaited = [...this.#begun.values(), ...this.#questions].every(({ promise }) => promise?.isAwaited);
     return isInstance(error, Reject) && !isUnproven(error) && isAllAwaited;
   }
 
@@ -660,6 +693,8 @@ function isWait({ kind }: HandlerCall): boolean {
 export function labelOf({ kind, name }: HandlerCall): string {
   if (kind === "once") return `the \`once\` with the key \`${name}\``;
   if (kind === "outcome") return `the outcome of \`${String(name)}\``;
+  if (kind === "received") return `the value of \`${String(name)}\``;
+  if (kind === "retire") return `the retirement of \`${name}\``;
   return typeof name === "string" ? `the ${kind} \`${name}\`` : `a ${kind}`;
 }
 

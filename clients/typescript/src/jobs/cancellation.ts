@@ -17,7 +17,7 @@
 // A handler that has noticed a local end stays cancelled. Otherwise, the next heartbeat revives
 // its lease.
 
-import { type Lease, refuseIfAbandoned } from "../leases/lease.js";
+import { ABANDONED, type Lease, refuseIfAbandoned } from "../leases/lease.js";
 import { BegunWork, Execution } from "../once/begun-work.js";
 import type { WorkOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
@@ -144,9 +144,11 @@ export class Cancellation {
   /** Checks the lease for the calling code. If it is lost, the handler stays cancelled. */
   noticeLoss(): LostError | undefined {
     this.#lease.catchUp();
-    if (this.#isCallerProtected() && !this.#lease.hasEnded) return undefined;
+    // In its overtime, the job is still renewed, but its handler must end all the same.
+    const isAbandoned = this.#stop.level === "abandoned";
+    if (this.#isCallerProtected() && !this.#lease.hasEnded && !isAbandoned) return undefined;
 
-    const reason = this.#lease.lostReason();
+    const reason = this.#lease.lostReason() ?? (isAbandoned ? ABANDONED : undefined);
     if (reason === undefined) return this.#stop.noticedLoss;
 
     this.#stop.noticeLoss(new LostError(this.#label, reason));

@@ -8,15 +8,16 @@
 
 import { failedError } from "../once/failures.js";
 import { settleHook } from "../once/once.js";
-import { decode, headerOf, type StoredResult } from "../once/results.js";
+import { decode, headerOf, jsonOrText, type StoredResult } from "../once/results.js";
 import { decide, markUndecided, unknownAttemptOf, type WireRecord } from "../once/settle.js";
-import { type KnownOptions, optionsOf } from "../transport/arguments.js";
+import { type KnownOptions, optionsOf, refuseSurplus } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
-import { type FailedError, InvalidError, jobLabel, refused } from "../transport/errors.js";
+import { type FailedError, InvalidError, jobLabel, NotRetainedError, refused } from "../transport/errors.js";
 import { type HandlerCall, labelOf } from "./attempt.js";
 import type { Job } from "./job.js";
-import type { StepOptions } from "./steps.js";
+import { checkNames, type StepOptions } from "./steps.js";
 
+const STEP_OUTCOME = "/v1/jobs:step-outcome";
 const OUTCOME_FIELDS = ["isDone", "hasValue", "value", "failure"];
 /** Names that a reader may expect from `once`, from `settle` or from another client. */
 const MISTAKEN_FIELDS = ["done", "is_done", "has_value", "outcome", "result"];
@@ -90,8 +91,8 @@ export class EndedJob {
    * Reads the outcome of this job's step.
    *
    * A misspelt name looks like a step that never began. So after asking about such a step, the
-   * cleanup must also have asked about all of `steps` before its next step or its return. Otherwise
-   * it becomes a dead letter.
+   * cleanup must also have asked about all of `steps`, or passed them to `ignore`, before its next
+   * step or its return. Otherwise it becomes a dead letter.
    *
    * An unknown outcome is never returned: `settle` decides it, or else the cleanup waits for a
    * person. That, and any error, ends the attempt with an `AttemptEndedError`, as for a step.
@@ -108,6 +109,41 @@ export class EndedJob {
       return this.#forbid(outcome, MISTAKEN_FIELDS, call, `has only the fields ${OUTCOME_FIELDS.join(", ")}`);
     });
     return this.#forbid(promise, [...OUTCOME_FIELDS, ...MISTAKEN_FIELDS], call, "is a promise: await it");
+  }
+
+  /**
+   * Declares that these steps need no undoing, so that they count as asked about. This makes no
+   * call and needs no `await`. An unknown outcome stays unknown.
+   */
+  ignore(...names: string[]): void {
+    const attempt = this.#cleanup.attemptState;
+    try {
+      checkNames("ignore", names);
+    } catch (error) {
+      throw attempt.endForMistake({ kind: "outcome", name: names.map(String).join(", ") }, error as Error);
+    }
+    attempt.noteIgnored(names);
+  }
+
+  /**
+   * Returns the value that was sent to this job under `name`, as `job.wait` would, or `undefined`
+   * if there is none. It runs like `outcome`.
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  received<T = any>(name: string, ...surplus: []): Promise<T | undefined> {
+    const { steps, attemptState } = this.#cleanup;
+    const call: HandlerCall = { kind: "received", name };
+
+    return steps.startWithoutWork(call, async () => {
+      checkNames("received", [name]);
+      refuseSurplus("received", surplus, "give only the name of the wait");
+      try {
+        const response = await steps.request<{ outcome: string; value: string }>(STEP_OUTCOME, { name, wait: true });
+        return response.outcome === "received" ? (jsonOrText(response.value) as T) : undefined;
+      } catch (error) {
+        throw error instanceof NotRetainedError ? attemptState.end(call, { error, isPermanent: true }) : error;
+      }
+    });
   }
 
   /** Throws if the outcome stays unknown. */
@@ -136,7 +172,7 @@ export class EndedJob {
 
   /** A repeat is harmless, and a large value would not be remembered under a request id. */
   #send(name: string, decision?: Body): Promise<OutcomeResponse> {
-    return this.#calls.repeat("/v1/jobs:step-outcome", { ...this.#cleanup.receipt, name, decision });
+    return this.#calls.repeat(STEP_OUTCOME, { ...this.#cleanup.receipt, name, decision });
   }
 
   #outcomeOf(call: HandlerCall, response: OutcomeResponse): StepOutcome<unknown> {

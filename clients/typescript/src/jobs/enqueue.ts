@@ -23,7 +23,7 @@ import { messagingSpan, traceFields } from "../transport/tracing.js";
 import { type EnqueuedJob, JobHandle } from "./job-handle.js";
 import { willNotRun } from "./job-result.js";
 
-const ON_DUPLICATE = { return: "RETURN_EXISTING", replace: "REPLACE_PAYLOAD", error: "ERROR" };
+const ON_DUPLICATE = { return: "RETURN_EXISTING", first: "KEEP_FIRST", replace: "REPLACE_PAYLOAD", error: "ERROR" };
 // The server's limits.
 const PAYLOAD_BYTES_MAX = 256 * 1024;
 const PIECE_JOBS_MAX = 100;
@@ -86,9 +86,9 @@ export interface JobOptions {
   at?: Date | undefined;
   /**
    * An idempotency key, such as an order id. A repeat gets the first job, even after that job
-   * has ended. Another payload throws a `MismatchError`. As in `once`, a key that looks like a
-   * mistake is refused, and so is `key: undefined`. If the first job is dead or cancelled, nothing
-   * will run, and a process warning says so.
+   * has ended. Another payload throws a `MismatchError`, unless `onDuplicate` is `first`. As in
+   * `once`, a key that looks like a mistake is refused, and so is `key: undefined`. If the first
+   * job is dead or cancelled, nothing will run, and a process warning says so.
    */
   key?: Id;
   /** How long `key` outlives its job: at least a minute, or `Infinity`. Default: 7 days. */
@@ -103,10 +103,11 @@ export interface JobOptions {
   mergeUntil?: "started" | "done" | undefined;
   /**
    * What happens if `key` or `mergeKey` is taken. `return`, the default, returns the earlier job.
+   * `first` does so even if the job with the `key` has another payload, which stays.
    * `replace` also gives the new payload to a merged job, and is refused once that has started.
    * `error` throws a `DuplicateError`.
    */
-  onDuplicate?: "return" | "replace" | "error" | undefined;
+  onDuplicate?: "return" | "first" | "replace" | "error" | undefined;
   /** From -8 to 7. Higher priorities are delivered first. Default: 0. */
   priority?: number | undefined;
   /** Jobs of the same group run one after the other, in order. `undefined` is refused. */
@@ -115,7 +116,7 @@ export interface JobOptions {
   tenant?: string | undefined;
   /**
    * The number of attempts before the job becomes a dead letter. Default: the setting of the queue,
-   * or 20.
+   * or 20. An attempt that completes a new step does not count, unless this is 1.
    */
   maxAttempts?: number | undefined;
   /** The handler gets them as `job.headers`: at most 64, and 8 KiB in total. */
@@ -130,7 +131,10 @@ export interface JobOptions {
    * queue, or one day.
    */
   retention?: Duration | undefined;
-  /** The job becomes a dead letter if it is not delivered within this time. Default: no limit. */
+  /**
+   * The job becomes a dead letter if it is not delivered within this time. The limit ends once a
+   * step is done or may be, or a wait has begun. Default: no limit.
+   */
   expireAfter?: Duration | undefined;
 }
 

@@ -116,7 +116,10 @@ export class JobHandle {
     }
   }
 
-  /** Ends the job's delay, backoff, snooze or sleep, but not a wait. Returns whether it had one. */
+  /**
+   * Ends the job's delay, backoff, snooze or sleep, but not a wait. A job that a change of its
+   * steps has stopped tries again. Returns whether it has ended a pause.
+   */
   async runNow(...rest: [options?: CallOptions]): Promise<boolean> {
     const options = optionsOf("runNow", rest, CALL_OPTIONS);
     try {

@@ -27,6 +27,7 @@ import { Cancellation, Effect } from "./cancellation.js";
 import { EndedJob, type WireEndedJob } from "./cleanup.js";
 import { markUndecodable, Snooze } from "./job-failure.js";
 import { tickOf } from "./job-result.js";
+import type { Overtime } from "./overtime.js";
 import { type StepOptions, Steps } from "./steps.js";
 import { WorkScope } from "./work-scope.js";
 
@@ -46,6 +47,7 @@ export interface WireJob {
   headers: Record<string, string>;
   last_error: string;
   key?: string;
+  group?: string;
   effect_key: string;
   step_scope: string;
   traceparent: string;
@@ -72,7 +74,10 @@ export class Job {
   readonly queue: string;
   /** 1 for the first delivery. */
   readonly attempt: number;
-  /** The number of attempts before the job becomes a dead letter. */
+  /**
+   * The job becomes a dead letter if the attempt with this number fails. Each attempt that
+   * completes a new step raises it, unless it is 1.
+   */
   readonly maxAttempts: number;
   /** The headers that the job was enqueued with. */
   readonly headers: Readonly<Record<string, string>>;
@@ -86,6 +91,10 @@ export class Job {
   readonly ended: EndedJob | undefined;
   /** @internal The queue that gets a cleanup if this job ends badly. */
   readonly cleanupQueue: string | undefined;
+  /** @internal */
+  readonly group: string | undefined;
+  /** @internal Set while the handler of a group's job runs with a time limit. */
+  overtime: Overtime | undefined;
   /** @internal The trace context of the job's producer. */
   readonly trace: TraceFields;
   /** @internal */
@@ -131,6 +140,7 @@ export class Job {
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
     this.ended = job.ended ? new EndedJob(calls, this, job.ended) : undefined;
     this.cleanupQueue = job.cleanup_queue || undefined;
+    this.group = job.group || undefined;
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
 
     this.namespace = calls.namespace;
@@ -155,7 +165,8 @@ export class Job {
       return beat.remaining_ms;
     };
     this.keepUntil = () => (this.runningSince ?? awakeTime()) + abandonAfterMs;
-    this.lease.keepUntilRefused(calls, HEARTBEAT, this.receipt, onHeartbeat, this.keepUntil);
+    const keepJobUntil = () => this.overtime?.endsAt ?? this.keepUntil();
+    this.lease.keepUntilRefused(calls, HEARTBEAT, this.receipt, onHeartbeat, keepJobUntil);
   }
 
   /** The payload as text. */
@@ -199,7 +210,10 @@ export class Job {
     return this.cancellation.isCallerInEffect ? stop.isRequested : this.#reveal(stop.isRequested);
   }
 
-  /** Like `isCancelled`, but only true if another worker may have received the job. */
+  /**
+   * Like `isCancelled`, but only true if another worker may have received the job, or this one has
+   * abandoned its handler.
+   */
   get isLost(): boolean {
     return this.#reveal(this.cancellation.noticeLoss() !== undefined);
   }
@@ -214,15 +228,15 @@ export class Job {
    * Runs one effect of this job once, and returns its result. Later attempts of the job get the
    * stored result, as with `once`. Each step has its own effect key.
    *
-   * Steps are found by name, so never rename one. If a new step would begin although the handler
-   * has skipped one that is done, the job stops until someone decides: see `inserted`. A name has 1
-   * to 128 bytes, without commas or control characters, and a job has at most 100. An attempt can
-   * use each name only once.
+   * Steps are found by name. If a new step would begin although the handler has skipped one that is
+   * done, the job stops: see `patched` and `retire`. A name has 1 to 128 bytes, without commas or
+   * control characters, and a job has at most 100. An attempt can use each name only once.
    *
    * Steps and waits run one at a time: await each before you call the next, and call none inside a
    * step, a `once` or a `settle` function. To work in parallel, enqueue a job for each item, or
    * give each item its own `once` inside one step. The job is dead if its handler breaks one of
-   * these rules, or returns while a step is running.
+   * these rules, or returns while a step is running. So it is if a new step is the first under an
+   * exclusive lock that the handler has taken without `aroundSteps`.
    *
    * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
    * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
@@ -242,7 +256,7 @@ export class Job {
 
   /**
    * Returns the value that `JobHandle.send` gives this job under `name`, or `undefined` if none has
-   * arrived within `timeout`: at most 366 days, or 0 to only look. The outcome is stored like that
+   * arrived within `timeout`: at most ten years, or 0 to only look. The outcome is stored like that
    * of a step, and the same rules apply to the name. Waits are a preview.
    *
    * Until then, the job is suspended: this throws an `AttemptEndedError`, and the worker releases
@@ -253,8 +267,11 @@ export class Job {
    * - is not awaited, or runs inside or beside a step, a `once` or another wait
    * - begins while the handler holds a lock or an unconfirmed reservation
    * - follows a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
-   * - has not begun in an earlier attempt, and follows any other `enqueue`, an `update`, or a change
-   *   of a counter, a sequence or a pool, outside of a step
+   * - has not begun in an earlier attempt, and follows any other change outside of a step that
+   *   would repeat, such as an `enqueue`, an `update`, a counter's `add` or a schedule's `run`
+   *
+   * Like a new step, a new wait stops a job whose handler has skipped what an earlier attempt has
+   * done: see `patched` and `retire`.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   wait<T = any>(name: string, timeout: Duration | 0, ...surplus: []): Promise<T | undefined> {
@@ -267,6 +284,39 @@ export class Job {
    */
   sleep(name: string, duration: Duration | 0, ...surplus: []): Promise<void> {
     return this.steps.startWait("sleep", name, duration, surplus) as Promise<void>;
+  }
+
+  /**
+   * Like `sleep`, but until `when`, which is at most ten years ahead. The time of the job's first
+   * call counts, and one in the past has elapsed at once.
+   */
+  sleepUntil(name: string, when: Date, ...surplus: []): Promise<void> {
+    return this.steps.startSleepUntil(name, when, surplus) as Promise<void>;
+  }
+
+  /**
+   * Resolves to true if this job takes the code that a deployment has added here, and to false if
+   * it had already passed this place:
+   *
+   *     if (await job.patched("identity")) await job.wait("identity", "1h");
+   *     await job.step((await job.patched("pay")) ? "pay" : "charge", charge);
+   *
+   * The first decision for a name is stored, so every call and every attempt agree. A step or a
+   * wait may have the same name. It counts towards the job's 100 names.
+   *
+   * Like a step, it runs alone and must be awaited, and any error ends the attempt.
+   */
+  patched(name: string, ...surplus: []): Promise<boolean> {
+    return this.steps.startPatch(name, surplus);
+  }
+
+  /**
+   * Declares that a deployment has removed these steps, waits or sleeps, so that no job stops
+   * because its handler skips them. Await it before the next step, and keep it until those jobs
+   * have ended. Their outcomes stay, and a cleanup still sees them. It runs like `patched`.
+   */
+  retire(...names: string[]): Promise<void> {
+    return this.steps.startRetirement(names);
   }
 
   /** @internal */

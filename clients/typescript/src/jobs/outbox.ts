@@ -11,7 +11,7 @@ import { currentScope } from "../transport/context.js";
 import { InvalidError } from "../transport/errors.js";
 import { messagingSpan, traceFields } from "../transport/tracing.js";
 import { checkPayloadSize, DELIVERY_OPTIONS, type JobOptions, newJob } from "./enqueue.js";
-import { OUTBOX_CALL } from "./work-scope.js";
+import { OUTBOX_CALL } from "./repeats.js";
 
 const QUEUE_BYTES_MAX = 255;
 /** How long a key must catch a row that the relay sends again. */

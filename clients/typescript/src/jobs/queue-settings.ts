@@ -13,6 +13,13 @@ export interface QueueSettings {
   rateLimit?: number | undefined;
   /** The period of `rateLimit`: 100 ms to one day. Default: 1 s. */
   ratePeriod?: Duration | undefined;
+  /**
+   * Like `rateLimit`, for each tenant on its own. A tenant at its limit delays no other, and jobs
+   * without a tenant have no such limit. Default: 0, which means no limit.
+   */
+  tenantRateLimit?: number | undefined;
+  /** The period of `tenantRateLimit`: 100 ms to one day. Default: 1 s. */
+  tenantRatePeriod?: Duration | undefined;
   /** How many jobs can run at once. Default: 0, which means no limit. */
   inFlight?: number | undefined;
   /** How many jobs of one tenant can run at once. Default: 0, which means no limit. */
@@ -45,6 +52,8 @@ export const QUEUE_OPTIONS: KnownOptions<QueueSettings & CallOptions> = {
   ...CALL_OPTIONS,
   rateLimit: "other",
   ratePeriod: "other",
+  tenantRateLimit: "other",
+  tenantRatePeriod: "other",
   inFlight: "other",
   tenantInFlight: "other",
   maxAttempts: "other",
@@ -58,7 +67,7 @@ export const QUEUE_OPTIONS: KnownOptions<QueueSettings & CallOptions> = {
   paused: "boolean",
 };
 
-const DURATIONS = ["ratePeriod", "backoffFirst", "backoffMax", "visibility", "retention"];
+const DURATIONS = ["ratePeriod", "tenantRatePeriod", "backoffFirst", "backoffMax", "visibility", "retention"];
 
 /** The settings in the JSON of the API. */
 export function wireSettings(settings: QueueSettings): Body {

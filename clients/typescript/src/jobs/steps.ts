@@ -7,7 +7,11 @@
 // A wait is one call, which returns its stored outcome or says that it is pending. A pending wait
 // suspends the job, whose handler later runs again from the start.
 //
+// A patch or a retirement is one call too. It has no effect and uses up no name.
+//
 // This file makes the calls. `attempt.ts` decides whether they may begin, and what is reported.
+
+import { types } from "node:util";
 
 import { type WorkOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
@@ -35,7 +39,8 @@ export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" |
   settle?: ((attempt: UnknownAttempt) => StepSettlement<T> | Promise<StepSettlement<T>>) | undefined;
   /**
    * Marks a step that a deployment adds before existing ones. It may begin before a job's done
-   * steps are replayed, and stops no job if a rollback removes it. Default: false.
+   * steps are replayed, and stops no job if a rollback removes it. It also runs for jobs that have
+   * passed its place: to leave those out, use `job.patched`. Default: false.
    */
   inserted?: boolean | undefined;
 }
@@ -124,12 +129,32 @@ export class Steps {
   }
 
   startWait(kind: WaitKind, name: string, duration: Duration | 0, surplus: unknown[]): Promise<unknown> {
-    const call: HandlerCall = { kind, name };
-    const promise = new StepPromise((resolve) =>
-      resolve(this.#wait(call, () => waitFields(kind, name, duration, surplus))),
-    );
-    call.promise = promise;
-    return promise;
+    return this.#startWait({ kind, name }, () => waitFields(kind, name, duration, surplus));
+  }
+
+  startSleepUntil(name: string, when: Date, surplus: unknown[]): Promise<unknown> {
+    return this.#startWait({ kind: "sleep", name }, () => sleepUntilFields(name, when, surplus));
+  }
+
+  startPatch(name: string, surplus: unknown[]): Promise<boolean> {
+    return this.startWithoutWork({ kind: "patch", name }, async () => {
+      checkNames("patched", [name]);
+      refuseSurplus("patched", surplus, "give only a name, and branch on the result");
+      return (await this.request<{ patched: boolean }>("/v1/jobs:patch", { name })).patched;
+    });
+  }
+
+  startRetirement(names: string[]): Promise<void> {
+    return this.startWithoutWork({ kind: "retire", name: names.map(String).join(", ") }, async () => {
+      checkNames("retire", names);
+      await this.request("/v1/jobs:retire", { names });
+    });
+  }
+
+  /** Makes a call about this delivery. It outlasts an outage like the begin of a step. */
+  request<T>(path: string, fields: Body): Promise<T> {
+    const execution = this.#job.newExecution(this.#calls, {});
+    return execution.run(() => this.#calls.repeat<T>(path, { ...this.#job.receipt, ...fields }));
   }
 
   /** Runs a request under the rules of a step, but does not claim its name. */
@@ -160,6 +185,12 @@ export class Steps {
     } finally {
       this.#attempt.noteOnceEnded(call);
     }
+  }
+
+  #startWait(call: HandlerCall, fields: () => Body): Promise<unknown> {
+    const promise = new StepPromise((resolve) => resolve(this.#wait(call, fields)));
+    call.promise = promise;
+    return promise;
   }
 
   /** Runs a step or a wait, if it may begin. Any error but a stored failure ends the attempt. */
@@ -206,6 +237,7 @@ export class Steps {
     const { name } = call;
     this.#attempt.claimName(call);
     const [{ onUnknown, retryFor, failsWith, settle, ttl, inserted }, work] = this.#splitOrEnd(call, rest);
+    const lock = this.#attempt.takeNewLock();
 
     // A job is handed over only between steps, and when no `once` is running.
     const job = this.#job;
@@ -231,7 +263,7 @@ export class Steps {
     const warnOfRepeat = (errorType: string, doubt: string) => {
       if (onUnknown === "retry") this.#warnOfRepeat(call, errorType, doubt);
     };
-    const fields = { job_id: job.id, job_token: job.token, ...(inserted && { inserted }) };
+    const fields = { job_id: job.id, job_token: job.token, under_lock: lock, ...(inserted && { inserted }) };
     const step = { name, fields, beforeWork, afterWork, warnOfRepeat };
     const options = { onUnknown, retryFor, failsWith, settle, ttl } as WorkOptions<T>;
 
@@ -288,11 +320,7 @@ export class Steps {
 
   async #requestWait(call: HandlerCall, fields: () => Body): Promise<WaitResponse> {
     try {
-      const body = { ...this.#job.receipt, ...fields() };
-
-      // As an execution, the request outlasts an outage like the begin of a step.
-      const execution = this.#job.newExecution(this.#calls, {});
-      return await execution.run(() => this.#calls.repeat<WaitResponse>("/v1/jobs:wait", body));
+      return await this.request<WaitResponse>("/v1/jobs:wait", fields());
     } catch (error) {
       this.#noteRefusal(call, error);
       throw error;
@@ -361,4 +389,18 @@ function waitFields(kind: WaitKind, name: string, duration: Duration | 0, surplu
   const isNegative = typeof duration === "object" && Object.values(duration).some((amount) => amount < 0);
   const timeout_ms = duration === 0 || isNegative ? 0 : millis(duration, kind === "wait" ? "timeout" : "sleep");
   return { name, timeout_ms, sleep: kind === "sleep" };
+}
+
+function sleepUntilFields(name: string, when: Date, surplus: unknown[]): Body {
+  refuseSurplus("sleepUntil", surplus, "give only a name and a date");
+  if (!types.isDate(when)) throw new InvalidError("sleepUntil: give the time as a Date");
+  if (Number.isNaN(when.getTime())) throw new InvalidError("sleepUntil: this is not a valid date");
+
+  return { name, sleep: true, until_unix_ms: Math.max(when.getTime(), 0) };
+}
+
+/** @internal */
+export function checkNames(method: string, names: unknown[]): void {
+  if (names.every((name) => typeof name === "string")) return;
+  throw new InvalidError(`${method}: give each name as text, such as ${method}("charge")`);
 }

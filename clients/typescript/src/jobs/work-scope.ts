@@ -14,15 +14,10 @@
 import type { Body } from "../transport/calls.js";
 import { type CallScope, currentScope, withContext } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
-import { AttemptEndedError, log } from "../transport/errors.js";
+import { AttemptEndedError, InFlightError, log } from "../transport/errors.js";
 import { isInstance } from "../transport/thrown.js";
 import type { AttemptState } from "./attempt.js";
-
-/** The path by which a scope knows `addToOutbox`, which makes no request. */
-export const OUTBOX_CALL = "outbox:add";
-
-/** The path by which a scope knows `update`, whose requests are those of `get` and `put`. */
-export const UPDATE_CALL = "kv:update";
+import { repeatsOf } from "./repeats.js";
 
 /** Calls that read, renew or release a lease, or report work that has begun. */
 const ALLOWED_CALLS = [
@@ -32,24 +27,6 @@ const ALLOWED_CALLS = [
   /\/idempotency:(complete|fail)$/,
 ];
 const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
-
-/** The calls that matter to a later wait, and their names as changes of a transaction. */
-const CHANGES = new Map([
-  [OUTBOX_CALL, "outbox"],
-  [UPDATE_CALL, "update"],
-  ["/v1/txn:run", "txn"],
-  ["/v1/queues:enqueue", "job_enqueue"],
-  ["/v1/reservations:reserve", "reserve"],
-  ["/v1/reservations:confirm", "reservation_confirm"],
-  ["/v1/pools:restock", "pool_restock"],
-  ["/v1/pools:return", "pool_return"],
-  ["/v1/counters:add", "counter_add"],
-  ["/v1/counters:set", "counter_set"],
-  ["/v1/sequences:next", "sequence_next"],
-]);
-
-// biome-ignore lint/suspicious/noExplicitAny: only the server checks the shape of changes
-type Change = Record<string, any>;
 
 const rejections = shared("rejections", { listener: onUnhandledRejection });
 
@@ -79,14 +56,19 @@ export class WorkScope implements CallScope {
     WorkScope.ofCaller(attempt)?.end(error);
   }
 
-  admit(path: string, body: Body): void {
+  admit(path: string, body: Body, isChange = true): void {
     if (this.refusesChanges && !isAllowed(path, body)) this.refuseIfEnded();
-    if (this.#parent) return;
+    if (this.#parent || !isChange) return;
 
-    for (const change of changesOf(path, body)) {
-      this.attempt.noteKeyedCall(keyedCallOf(change));
-      this.attempt.noteKeylessChange(describeIfKeyless(change));
+    for (const repeat of repeatsOf(path, body)) {
+      if ("method" in repeat) this.attempt.noteKeyedCall(repeat.method);
+      else this.attempt.noteKeylessChange(repeat.change);
     }
+  }
+
+  checkRefusal(error: unknown): void {
+    if (!isInstance(error, InFlightError) || !("unreplayed" in error.facts)) return;
+    throw this.attempt.end({ kind: "once", name: `${error.facts.step}` }, { error, isPermanent: false });
   }
 
   /** The refusal has no cause: if it reaches another job, that job must not snooze or wait. */
@@ -158,38 +140,4 @@ function onUnhandledRejection(reason: unknown): void {
     process.off("unhandledRejection", rejections.listener);
     void Promise.reject(reason);
   }
-}
-
-/** Returns what a request may change, in the form of a transaction without nested ones. */
-function changesOf(path: string, body: Body): Change[] {
-  const flatten = (change: Change | undefined): Change[] =>
-    change?.txn ? [change.txn.then, change.txn.otherwise].flat().flatMap(flatten) : [change ?? {}];
-
-  const name = CHANGES.get(path);
-  return name === undefined ? [] : flatten({ [name]: body });
-}
-
-/** Names the method behind a change, if only an expiring key keeps it from happening twice. */
-function keyedCallOf({ once, reserve, job_enqueue, outbox }: Change): string | undefined {
-  if (once) return "once";
-  if (outbox?.key) return "addToOutbox";
-  if (reserve?.key) return reserve.confirm ? "take" : "reserve";
-  return [job_enqueue?.jobs].flat().some((job) => job?.key) ? "enqueue" : undefined;
-}
-
-/** Describes a change that happens again whenever it is repeated. */
-function describeIfKeyless(change: Change): string | undefined {
-  const { job_enqueue, outbox, reserve, pool_return, sequence_next, update } = change;
-  const counter = change.counter_add ?? change.counter_set;
-  const hold = reserve?.confirm && !reserve.key ? reserve : change.reservation_confirm;
-  const addition = pool_return && !pool_return.key ? pool_return : change.pool_restock;
-
-  if (job_enqueue && ![job_enqueue.jobs].flat().every((job) => job?.key))
-    return `an enqueue to \`${job_enqueue.queue}\``;
-  if (outbox && !outbox.key) return `an enqueue to \`${outbox.queue}\``;
-  if (update) return `an update of the key \`${update.key}\``;
-  if (counter) return `a change of the counter \`${counter.name}\``;
-  if (sequence_next) return `a change of the sequence \`${sequence_next.name}\``;
-  if (hold || addition) return `a change of the pool \`${hold?.pool ?? addition?.name}\``;
-  return undefined;
 }

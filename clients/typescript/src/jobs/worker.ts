@@ -6,7 +6,8 @@
 //
 // A job can run more than once: it is delivered again if its worker was too slow or lost its
 // connection. A handler cannot be stopped from outside, so it has to watch `job.signal`. If it
-// ignores its time limit, the worker abandons it and takes the next job.
+// ignores its time limit, the worker abandons it and takes the next job. The report for the job of
+// a group waits for that handler: see `overtime.ts`.
 
 import type { ResultFields } from "../leases/renewal-thread.js";
 import type { KnownOptions } from "../transport/arguments.js";
@@ -33,6 +34,7 @@ import type { FailedAttempt, Outcome } from "./attempt.js";
 import type { Job } from "./job.js";
 import { failureNack } from "./job-failure.js";
 import { encodeJobResult } from "./job-result.js";
+import { Overtime } from "./overtime.js";
 import { type JobRunner, ReceiveLoop, type SettledReceipt } from "./receive-loop.js";
 import { stoppingAtSigterm } from "./sigterm.js";
 
@@ -55,6 +57,9 @@ export interface WorkerOptions {
    * A handler that is still running then is abandoned, and may overlap the next attempt. If it
    * returns without having used `job.signal` or seen its cancellation, the job is still done. A
    * handler that blocks the event loop cannot be interrupted, but its job is no longer renewed.
+   *
+   * If the job has a `group`, the worker keeps it while the abandoned handler runs, for up to one
+   * more limit, or a minute if that is longer.
    *
    * A timeout does not prove that nothing was done. Use `job.effectKey` or `job.token`.
    */
@@ -132,6 +137,7 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
       await outsideWork(() => outsideScope(() => outsideLocks(() => loop.run())));
       return worker.count;
     } finally {
+      await worker.waitForKeptJobs();
       unlink();
     }
   });
@@ -144,6 +150,10 @@ class Worker implements JobRunner {
   /** For each running handler, the function that abandons it after the grace period. */
   readonly #onLeave = new Map<Job, () => void>();
   readonly #running = new Set<Job>();
+  /** The abandoned handlers whose jobs get overtime, until `process` takes them over. */
+  readonly #overdue = new Map<Job, { overtime: Overtime; running: Promise<unknown> }>();
+  /** The reports that wait for such a handler. They hold no slot. */
+  readonly #keptReports = new Set<Promise<void>>();
   /**
    * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
    * this worker may have received the job again, and must not repeat it. The keys include the
@@ -250,12 +260,59 @@ class Worker implements JobRunner {
     const abandoned = job.attemptState.isAbandoned;
     if (job.stopReason && !abandoned) job.abandonLeftovers();
 
-    if (outcome !== "interrupted" && "release" in outcome) {
-      await this.#returnJob(job, "release", outcome.release);
-    } else {
-      await this.#returnJob(job, "nack", this.#nackFor(job, outcome, { abandoned }));
+    const overdue = this.#overdue.get(job);
+    if (!overdue) {
+      await this.#reportOutcome(job, outcome, { abandoned });
+      return false;
     }
+
+    this.#overdue.delete(job);
+    const report = this.#reportAfterOvertime(job, outcome, overdue.overtime, overdue.running)
+      .catch((error: unknown) => {
+        job.settled();
+        log(`the outcome of ${job.label} of \`${job.queue}\` cannot be reported:`, error);
+      })
+      .finally(() => this.#keptReports.delete(report));
+    this.#keptReports.add(report);
     return false;
+  }
+
+  /** For a worker that has stopped. This ends with its grace period at the latest. */
+  async waitForKeptJobs(): Promise<void> {
+    await Promise.all(this.#keptReports);
+  }
+
+  #reportOutcome(job: Job, outcome: Exclude<Outcome, "done">, state: { abandoned: boolean }): Promise<void> {
+    if (outcome !== "interrupted" && "release" in outcome) return this.#returnJob(job, "release", outcome.release);
+    return this.#returnJob(job, "nack", this.#nackFor(job, outcome, state));
+  }
+
+  /** `outcome` is that of the abandonment. It counts unless the handler returns in time. */
+  async #reportAfterOvertime(
+    job: Job,
+    outcome: Exclude<Outcome, "done">,
+    overtime: Overtime,
+    running: Promise<unknown>,
+  ): Promise<void> {
+    const hasEnded = await overtime.waitFor(running, this.#graceOver.signal, this.#calls.closed);
+    if (!hasEnded) {
+      this.#reportWhenEnded(job, running);
+      return this.#reportOutcome(job, outcome, { abandoned: true });
+    }
+
+    const completion = await running.then(
+      () => job.attemptState.stop.completion,
+      (error: unknown) => logLateError(job, error),
+    );
+    if (completion === "done") {
+      if (job.wasLeaseLost) this.#rememberLate(job);
+      return this.ack(job);
+    }
+    if (completion === "unconfirmed") {
+      await this.#publishUnconfirmed(job);
+      return this.#returnJob(job, "nack", unconfirmedNack(job));
+    }
+    return this.#reportOutcome(job, outcome, { abandoned: false });
   }
 
   /** The fields of the nack: why the attempt has failed, and when the job may run again. */
@@ -327,11 +384,16 @@ class Worker implements JobRunner {
     // `abandoned` rejects when the worker no longer waits for the handler.
     let timer: Timer | undefined;
     const abandoned = new Promise((_, reject) => {
-      const abandon = (limit: string, error: unknown) => {
+      const abandon = (limit: string, error: unknown, overtime?: Overtime) => {
+        if (overtime && !job.lease.hasEnded) {
+          job.lease.outliveHandler();
+          this.#overdue.set(job, { overtime, running });
+        } else {
+          this.#reportWhenEnded(job, running);
+        }
+
         job.attemptState.abandon();
-        const attempt = `attempt ${job.attempt} of ${job.label} of \`${job.queue}\``;
-        log(`the handler of ${attempt} is still running after ${limit}, and is abandoned`);
-        running.then(() => this.#reportLate(job)).catch((late: unknown) => log(`${attempt} has ended with:`, late));
+        log(`the handler of ${attemptLabel(job)} is still running after ${limit}, and is abandoned`);
         reject(error);
       };
 
@@ -340,18 +402,23 @@ class Worker implements JobRunner {
       // At the time limit, ask the handler to stop, and abandon it a little later.
       if (this.#timeoutMs > TIMER_MAX_MS) return;
       timer = setTimeout(() => {
-        timer = setTimeout(() => abandon("its time limit", timedOut()), STOP_MS);
+        timer = setTimeout(() => abandon("its time limit", timedOut(), job.overtime), STOP_MS);
         job.cancellation.stop(timedOut());
       }, this.#timeoutMs);
     });
 
     job.runningSince = awakeTime();
+    if (job.group !== undefined && this.#timeoutMs <= TIMER_MAX_MS) {
+      job.overtime = new Overtime(job, this.#timeoutMs);
+      job.overtime.informRenewalThread();
+    }
     const running = withContext({ owner: job.attemptState }, () => this.#callHandler(job));
 
     try {
       return await Promise.race([running, abandoned]);
     } finally {
       job.runningSince = undefined;
+      if (!this.#overdue.has(job)) job.overtime = undefined;
       this.#onLeave.delete(job);
       clearTimeout(timer);
     }
@@ -378,6 +445,10 @@ class Worker implements JobRunner {
       this.#hasDroppedResult = true;
       return { result_dropped: true };
     }
+  }
+
+  #reportWhenEnded(job: Job, running: Promise<unknown>): void {
+    running.then(() => this.#reportLate(job)).catch((error: unknown) => logLateError(job, error));
   }
 
   /** Reports that an abandoned handler has returned. Its attempt has already been counted. */
@@ -520,6 +591,14 @@ class Worker implements JobRunner {
 /** A handler that was asked to stop, and did, has not failed. */
 function hasObeyedStop(job: Job, error: unknown): boolean {
   return job.stopReason !== undefined && !job.wasLeaseLost && withCauses(error).includes(job.stopReason);
+}
+
+function attemptLabel(job: Job): string {
+  return `attempt ${job.attempt} of ${job.label} of \`${job.queue}\``;
+}
+
+function logLateError(job: Job, error: unknown): void {
+  log(`${attemptLabel(job)} has ended with:`, error);
 }
 
 function hasUnreadValue(job: Job, settled: SettledReceipt[]): boolean {

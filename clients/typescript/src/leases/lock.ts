@@ -69,6 +69,12 @@ export interface LockOptions extends SessionOptions {
   shared?: boolean | undefined;
   /** Acquires `take` permits of a lock that has `of` permits in total. */
   permits?: { take: number; of: number } | undefined;
+  /**
+   * Allows a handler's steps under an exclusive lock. By default, a new step makes the job dead,
+   * because a crash or an error releases the lock between two steps. Take the lock inside one step
+   * instead, or give the jobs the same `group`.
+   */
+  aroundSteps?: boolean | undefined;
 }
 
 /** @internal */
@@ -82,6 +88,7 @@ export const LOCK_OPTIONS: KnownOptions<LockOptions> = {
   session: "object",
   shared: "boolean",
   permits: "object",
+  aroundSteps: "boolean",
 };
 
 const PERMITS: KnownOptions<LockOptions["permits"] & object> = { take: "other", of: "other" };
@@ -116,6 +123,8 @@ export class LockGuard implements AsyncDisposable {
   onLoss: (() => void) | undefined;
   /** @internal */
   readonly calls: Calls;
+  /** @internal See `HeldLock`. */
+  readonly refusesSteps: boolean;
   readonly #release: Body;
   readonly #isOwnSession: boolean;
   readonly #stop: AbortSignal | undefined;
@@ -150,12 +159,13 @@ export class LockGuard implements AsyncDisposable {
     grant: Grant,
     /** The session that holds the lock. */
     readonly session: Session,
-    { session: given, signal }: LockOptions,
+    { session: given, signal, shared, permits, aroundSteps }: LockOptions,
   ) {
     this.name = acquire.name;
     this.token = Number(grant.token);
     this.slots = grant.slots ?? [];
     this.calls = calls;
+    this.refusesSteps = !shared && (permits?.of ?? 1) === 1 && !aroundSteps;
     this.#release = releaseOf(acquire, grant);
     this.#isOwnSession = given === undefined;
     this.#stop = signal;

@@ -39,6 +39,13 @@ interface Order {
   until: number;
   /** Converts the times of the thread for its reports. */
   clockOffset: number;
+  notices: Notice[] | undefined;
+}
+
+/** A message that the thread logs if the event loop is blocked at an `awakeTime`. */
+interface Notice {
+  at: number;
+  message: string;
 }
 
 /** What the thread needs to give up the tries of one worker. */
@@ -70,6 +77,7 @@ export class BackupRenewal {
   #sent = 0;
   #clockOffset = 0;
   #until = 0;
+  #notices: Notice[] | undefined;
   /** When the event loop was last known to run. */
   #lastTurn = 0;
 
@@ -100,6 +108,13 @@ export class BackupRenewal {
     renewalThread.update(this);
   }
 
+  /** Also passes on the current time limit. The notices must be in the order of their times. */
+  logIfBlocked(notices: Notice[]): void {
+    this.#notices = notices;
+    this.#until = this.#keepUntil();
+    renewalThread.update(this);
+  }
+
   /** Records that the deadline of the lease has passed. */
   noteExpiry(): void {
     const wasBlocked = awakeTime() - this.#lastTurn > this.#ttlMs / 2;
@@ -125,7 +140,7 @@ export class BackupRenewal {
 
   order(route: Route): Order {
     const times = { ttlMs: this.#ttlMs, sent: this.#sent, until: this.#until, clockOffset: this.#clockOffset };
-    return { route, path: this.#path, body: this.#body, ...times };
+    return { route, path: this.#path, body: this.#body, notices: this.#notices, ...times };
   }
 }
 
@@ -259,7 +274,7 @@ export const renewalThread = shared("renewalThread", new RenewalThread());
  * make a function depend on helpers outside of it.
  */
 const THREAD_SOURCE = `
-const { readFileSync } = require("node:fs");
+const { readFileSync, writeSync } = require("node:fs");
 const http = require("node:http");
 const https = require("node:https");
 const { json } = require("node:stream/consumers");
@@ -305,7 +320,7 @@ function readOrders() {
       if (order?.result && !leases.has(id)) continue;
 
       const orders = order?.receiver || receives.has(id) ? receives : leases;
-      if (order) orders.set(id, Object.assign(orders.get(id) ?? { id, nextTarget: 0, nextTry: 0 }, order));
+      if (order) orders.set(id, Object.assign(orders.get(id) ?? { id, nextTarget: 0, nextTry: 0, nextNotice: 0 }, order));
       else orders.delete(id);
     }
   }
@@ -317,12 +332,24 @@ function ackOrRenew() {
   const isBlocked = [...receives.values()].some(({ blockedMs }) => blockedMs >= ACK_AFTER_BLOCKED_MS);
 
   for (const lease of leases.values()) {
+    if (isBlocked && now >= lease.notices?.[lease.nextNotice]?.at) logNotice(lease);
     if (now < lease.nextTry) continue;
 
     // The renewal comes first, so that a job is kept even if its ack fails again and again.
     const isOverdue = now > lease.sent + overdueAfterMs(lease.ttlMs);
     if (isOverdue && now < lease.until) void send(lease, lease.path, lease.body);
     else if (isBlocked && isFinished(lease)) void send(lease, ACK, { receipts: [{ ...lease.body, ...lease.result }] });
+  }
+}
+
+// The console of a thread writes through the main thread, which is blocked.
+function logNotice(lease) {
+  const { message } = lease.notices[lease.nextNotice];
+  lease.nextNotice += 1;
+  try {
+    if (!isFinished(lease)) writeSync(2, "tenure: " + message + "\\n");
+  } catch {
+    // A closed or full pipe must not end the renewals.
   }
 }
 

@@ -11,7 +11,7 @@ import { renewalThread } from "../leases/renewal-thread.js";
 import { refuseOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
-import { currentOwner, withParentJob } from "../transport/context.js";
+import { currentOwner, currentScope, withParentJob } from "../transport/context.js";
 import {
   FencedError,
   mustResend,
@@ -95,6 +95,8 @@ export async function begin(
     try {
       response = await beginOnce(calls, name, settings, signal);
     } catch (error) {
+      // Any error of a step ends the attempt anyway.
+      if (!("job_id" in settings)) currentScope()?.checkRefusal(error);
       if (!hook || !(error instanceof NeedsReconcileError)) throw error;
 
       // An earlier attempt's outcome is unknown. The hook gets one chance to decide it.

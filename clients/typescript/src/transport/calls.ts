@@ -377,6 +377,9 @@ export class Calls {
     try {
       // Use `Object.assign`, because adding a field after a spread takes twice as long.
       return await this.repeat(path, Object.assign({}, body, { request: id.meta }), options);
+    } catch (error) {
+      currentScope()?.checkRefusal(error);
+      throw error;
     } finally {
       id.close();
     }
@@ -596,7 +599,7 @@ export class Calls {
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
     requireRealTicks();
     // The backlog is shared, and runs in the context of the caller that happened to start it.
-    if (!plan.isBackground) currentScope()?.admit(path, body);
+    if (!plan.isBackground) currentScope()?.admit(path, body, plan.changes);
 
     const tries = new Tries(path.slice("/v1/".length), plan, this.#servers.length);
     const isLockWait = plan.lane === "waits" && path.startsWith("/v1/locks:acquire");

@@ -27,7 +27,9 @@ export interface CallScope {
   /** The error that has ended this scope, if any. */
   readonly endedBy: Error | undefined;
   /** Throws if this call must not be sent. Notes it, if it matters to a later wait. */
-  admit(path: string, body: Body): void;
+  admit(path: string, body: Body, isChange?: boolean): void;
+  /** Ends the attempt and throws, if the server has stopped the job by refusing a new `once`. */
+  checkRefusal(error: unknown): void;
   refuseIfEnded(): void;
   /** Runs work in a new scope inside this one. `label` names the work in messages. */
   runNested<T>(label: string, work: () => Promise<T>): Promise<T>;
@@ -81,6 +83,9 @@ export interface ParentJob {
 }
 
 export interface HeldLock {
+  readonly name: string;
+  /** Whether it is exclusive, and was taken without `aroundSteps`. */
+  readonly refusesSteps: boolean;
   /** Whether it is lost, or was before its release. Reads the clock. */
   readonly wasLost: boolean;
   /** Ending a session releases its locks too. */
