@@ -1,5 +1,6 @@
 """A deployment that changes the steps of a job while it sleeps."""
 
+import asyncio
 import gc
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -79,7 +80,7 @@ def test_a_retired_step_stops_no_job(name: str, charged: tenure.JobHandle) -> No
     async def handle(job: tenure.Job) -> Any:
         await job.retire("charge", "trial")
         await job.sleep("pause", 0)
-        return await job.step("ship", lambda _: "shipped")
+        return await job.step("ship", lambda _: asyncio.sleep(0, "shipped"))
 
     with working(name, handle, True):
         assert charged.result(wait=SOON) == "shipped"

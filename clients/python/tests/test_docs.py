@@ -9,6 +9,7 @@ import sqlite3
 import sys
 import threading
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -22,6 +23,7 @@ from pages import (
     README,
     STEPS,
     TESTING,
+    VERSIONING,
     WAITS,
     blocks,
     example,
@@ -269,3 +271,29 @@ def test_the_booking_survives_a_crash_after_its_commit(
         tenure.enqueue("bookings", {"amount": 30}).result(wait=SOON)
 
     assert database.execute("SELECT amount FROM bookings").fetchall() == [(30,)]
+
+
+def test_the_next_release_continues_old_bookings_and_checks_new_ones() -> None:
+    hotel = {"take_deposit": Mock(), "send_text": Mock(), "charge": Mock()}
+    old = run_example(VERSIONING, "send_text", datetime=datetime, **hotel)["book"]
+    new = run_example(VERSIONING, "job.retire", datetime=datetime, **hotel)["book"]
+    booking = {"arrival": (datetime.now(UTC) + timedelta(days=400)).isoformat()}
+
+    with testing.serve() as server:
+        with running(tenure.worker("bookings", old)):
+            ada = tenure.enqueue("bookings", booking, key="ada")
+            until(lambda: ada.status().state == "sleeping")
+
+        with running(tenure.worker("bookings", new)):
+            ada.run_now()
+            ada.result(wait=SOON)
+
+            bob = tenure.enqueue("bookings", booking, key="bob")
+            until(lambda: bob.status().state == "waiting")
+            bob.send("identity", "passport")
+            server.skip_wait("bookings", "arrival")
+            bob.result(wait=SOON)
+
+    guests = {name: [call.args[0] for call in work.call_args_list] for name, work in hotel.items()}
+    both = ["ada", "bob"]
+    assert guests == {"take_deposit": both, "send_text": ["ada"], "charge": both}

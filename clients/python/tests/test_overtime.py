@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -10,7 +11,7 @@ import pytest
 import tenure
 from conftest import logged
 from patience import LONG, SOON, outlive, skip, until
-from tenure._jobs import attempt, overtime
+from tenure._jobs import async_worker, attempt, overtime
 from test_queue import await_state, both_workers, read_job, working
 
 TIMEOUT = 60
@@ -62,6 +63,10 @@ def group(
     group = Group(client, name, caplog)
     yield group
     group.may_end.set()
+
+    # A task that has outlived its event loop logs when it is collected.
+    async_worker._disowned.clear()
+    gc.collect()
 
 
 def ending(client: tenure.Client, job: tenure.JobHandle) -> tuple[str, str]:

@@ -187,7 +187,8 @@ def test_an_ended_handler_can_only_read_and_release(
     finished = []
 
     def handle(job: tenure.Job) -> None:
-        with client.lock(name, ttl=LONG), client.reserve(name, ttl=LONG) as hold:
+        lock = client.lock(name, ttl=LONG, around_steps=True)
+        with lock, client.reserve(name, ttl=LONG) as hold:
             with contextlib.suppress(BaseException):
                 job.step("charge", raises(TimeoutError()))
             network.requests.clear()

@@ -400,7 +400,7 @@ describe("in the second half of the grace period", () => {
 
   test("a job with a lock is handed over only when its longest step no longer fits", async () => {
     const { id, state, steps } = await attempt((job) =>
-      client.lock("handover", { ttl: LONG }, async () => {
+      client.lock("handover", { ttl: LONG, aroundSteps: true }, async () => {
         await job.step("first", () => skip(2000));
         passHalfTime(job);
         await job.step("second", nothing);

@@ -153,7 +153,7 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
       });`;
     const handler = `async (job) => {
       await begunOutside;
-      const held = await client.lock("beside", { ttl: "${TTL}" });
+      const held = await client.lock("beside", { ttl: "${TTL}", aroundSteps: true });
       const options = { onUnknown: "retry", ttl: "${TTL}" };
       await job.step("dump", options, (step) => client.once("inside", { scope: "work", ...options }, (attempt) => {
         block();

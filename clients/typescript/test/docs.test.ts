@@ -23,6 +23,7 @@ import {
   type Handler,
   type Job,
   pickInstance,
+  Reject,
   retryableIfRefused,
 } from "tenure-client";
 import { tenureServer } from "tenure-client/testing";
@@ -351,6 +352,32 @@ describe("the guides to jobs", () => {
       assert.deepEqual(shop.ship.calls.flat(), result === "shipped" ? ["48"] : []);
     });
   }
+
+  const nextRelease = example("docs/guides/versioning.md", "job.patched");
+  test("the next release continues an old booking, and checks the guest of a new one", async (t) => {
+    const { client, server, startWorker } = await setUp(t);
+    const hotel = { takeDeposit: stub(), charge: stub() };
+    const booking = { arrival: new Date(Date.now() + 400 * 86_400_000) };
+    let book: Handler = async (job) => {
+      for (const name of ["deposit", "text"]) await job.step(name, () => {});
+      await job.sleepUntil("arrival", booking.arrival);
+    };
+    startWorker("bookings", (job) => book(job));
+    const ada = await client.enqueue("bookings", booking, { key: "ada" });
+    await until("the old booking sleeps", async () => (await ada.status()).state === "sleeping");
+
+    book = await run(nextRelease, { ...hotel, Reject }, "book");
+    await ada.runNow();
+    await resultOf(ada);
+    const bob = await client.enqueue("bookings", booking, { key: "bob" });
+    await until("the new booking waits", async () => (await bob.status()).state === "waiting");
+    await bob.send("identity", "passport");
+    await server.skipWait("bookings", "arrival");
+    await resultOf(bob);
+
+    const guests = [hotel.takeDeposit, hotel.charge].map(({ calls }) => calls.map(([guest]) => guest));
+    assert.deepEqual(guests, [["bob"], ["ada", "bob"]]);
+  });
 
   const cleanup = example("docs/guides/cleanups.md", "job.ended");
   test("a cleanup books a transfer that the bank has made, and refunds one that it has not", async (t) => {

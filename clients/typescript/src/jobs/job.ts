@@ -312,8 +312,8 @@ export class Job {
 
   /**
    * Declares that a deployment has removed these steps, waits or sleeps, so that no job stops
-   * because its handler skips them. Await it before the next step, and keep it until those jobs
-   * have ended. Their outcomes stay, and a cleanup still sees them. It runs like `patched`.
+   * because its handler skips them. Await it in their place, and keep it until those jobs have
+   * ended. Their outcomes stay, and a cleanup still sees them. It runs like `patched`.
    */
   retire(...names: string[]): Promise<void> {
     return this.steps.startRetirement(names);

@@ -79,8 +79,8 @@ class EndedJob:
 
     @ends_attempt_if_misused
     def ignore(self, *names: str) -> None:
-        """Declares that these steps need no undoing, so that they count as asked about. This makes
-        no call and needs no `await`. An unknown outcome stays unknown."""
+        """Declares that the steps with these `names` need no undoing, so that they count as asked
+        about. This makes no call and needs no `await`. An unknown outcome stays unknown."""
         for name in names:
             check_name(name, "step")
             self._steps.attempt.note_asked(name, never_began=False)

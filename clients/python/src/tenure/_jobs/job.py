@@ -284,7 +284,7 @@ class Job:
     @ends_attempt_if_misused
     def sleep_until(self, name: str, when: datetime) -> Any:
         """Like `sleep`, but until `when`: a `datetime` with a time zone, up to ten years ahead. The
-        time of the job's first call counts, and one in the past has elapsed at once."""
+        job's first call with this `name` sets the time, and one in the past has elapsed at once."""
         request = {**receipt(self), "until_unix_ms": unix_ms(when, "when")}
         return self._steps.run(Wait(self._steps, "sleep", name, request))
 
@@ -308,9 +308,9 @@ class Job:
 
     @ends_attempt_if_misused
     def retire(self, *names: str) -> Any:
-        """Declares that a deployment has removed these steps, waits or sleeps, so that no job stops
-        because its handler skips them. Call it before the next step, and keep it until those jobs
-        have ended. Their outcomes stay, and a cleanup still sees them.
+        """Declares that a deployment has removed the steps, waits or sleeps with these `names`, so
+        that no job stops because its handler skips them. Call it in their place, and keep it until
+        those jobs have ended. Their outcomes stay, and a cleanup still sees them.
 
         It runs like `patched`. In an `AsyncWorker`, await it."""
         return self._steps.run(Retirement(self._steps, receipt(self), names))
