@@ -68,9 +68,8 @@ def clean_up(job):
     """A payout that has failed may still have moved the money, so this asks before it refunds."""
     payout = Payout.objects.get(key=job.key)
 
-    # If in doubt, count the request for approval as sent. It needs no undoing, because a late
-    # approval is refused.
-    job.ended.outcome(ASK, settle=lambda _: tenure.Done())
+    # The request for approval needs no undoing, because a late approval is refused.
+    job.ended.ignore(ASK)
     transfer = job.ended.outcome(TRANSFER, settle=settle_transfer)
 
     if transfer.is_done:
