@@ -78,20 +78,37 @@ features! {
     3 {
         /// A record file has only records of one class of retention.
         ArchiveByRetention,
+        /// A cleanup is found by the key that it shows, and can read its job's values.
+        CleanupsOfWaits,
         /// Deletions and releases work above any limit, and refunds use the reserve.
         DeletionsAlwaysFit,
         /// A released record is dropped when memory is short.
         DroppableReleases,
+        /// A job whose steps have done nothing still expires.
+        ExpiryWithoutEffect,
         /// A reservation that waits is only granted while its required locks are held.
         FencedWaits,
+        /// An enqueue can let the first payload under its key win.
+        FirstPayload,
         /// No deletion forgets an effect, a sale or an unknown outcome unasked.
         GuardedDeletions,
+        /// A wait can last ten years, and a sleep can end at a time of day.
+        LongWaits,
         /// A job remembers that its handler has used idempotency records.
         OnceOfJobs,
+        /// A handler can declare patches and retire steps. Without that, a new wait or `once` stops
+        /// its job as a new step does.
+        Patches,
         /// A result can be deleted while its key stays used.
         ResultDeletion,
         /// `RETRY` repeats an unknown outcome only for a limited time.
         RetryPeriod,
+        /// A new step is refused under a lock of its handler.
+        StepsUnderLocks,
+        /// A queue can limit the rate of each tenant.
+        TenantRates,
+        /// An attempt that has completed a new step does not count.
+        UncountedAttempts,
         /// A return without a key frees no unit of a listed sale.
         UnlistedReturns,
     }

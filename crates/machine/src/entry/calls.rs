@@ -91,6 +91,8 @@ macro_rules! list_of_changes {
                 JobWait(JobWaitRequest) = 72: write job;
                 JobSend(JobSendRequest) = 73: itself;
                 StepOutcome(StepOutcomeRequest) = 74: write job;
+                JobPatch(JobPatchRequest) = 75: write job;
+                JobRetire(JobRetireRequest) = 76: write job;
                 ConfigSetSchema(ConfigSetSchemaRequest) = 106: manage Configs key;
                 LockAcquireMany(LockAcquireManyRequest) = 122: itself;
                 LockCancelWait(LockCancelWaitRequest) = 123: write Locks name;

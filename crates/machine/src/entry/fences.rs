@@ -55,6 +55,8 @@ impl Call {
             | Self::JobHeartbeat(_)
             | Self::JobCancel(_)
             | Self::JobWait(_)
+            | Self::JobPatch(_)
+            | Self::JobRetire(_)
             | Self::StepOutcome(_)
             | Self::QueueCancelWait(_)
             | Self::CrashReport(_) => None,

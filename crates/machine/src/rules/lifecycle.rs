@@ -10,7 +10,7 @@ use crate::entry::rule_error::text;
 use crate::entry::tree::Znode;
 use crate::tables::schema::{
     CheckDeadline, Crash, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents,
-    ObjectKey, Pool, Queue, RecordFile, RecordTombstone, Service, Stored, StoredSum,
+    ObjectKey, Pool, Queue, RecordFile, RecordTombstone, Service, Stored, StoredSum, TenantRate,
 };
 
 impl Commit<'_> {
@@ -45,6 +45,7 @@ impl Commit<'_> {
             RecordFile::KIND => self.record_file_due(key),
             Job::KIND => self.job_due(key),
             Queue::KIND => self.queue_due(key),
+            TenantRate::KIND => self.tenant_rate_due(key),
             LockEvents::KIND => self.lock_events_due(key),
 
             Instance::KIND => self.instance_due(key),

@@ -264,6 +264,12 @@ impl Machine {
                 Tier::Request
             }
 
+            (Some(Object::Job(old)), Object::Job(new))
+                if old.patches().len() < new.patches().len() =>
+            {
+                Tier::Request
+            }
+
             // A refund adds its own record, and may bring that of its sale back from disk.
             (None, Object::IdempotencyRecord(_)) if self.is_of_refund(key, new) => Tier::Request,
 
@@ -278,6 +284,7 @@ impl Machine {
 
             // A delivery or another attempt reserves the memory for its result.
             (_, Object::Job(job)) if matches!(job.state, JobState::Leased(_)) => Tier::Delivery,
+            (_, Object::TenantRate(_)) => Tier::Delivery,
             (Some(Object::IdempotencyRecord(old)), Object::IdempotencyRecord(new))
                 if old.number < new.number =>
             {

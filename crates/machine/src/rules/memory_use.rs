@@ -11,7 +11,7 @@ use crate::state::Machine;
 use crate::tables::memory::format_size;
 use crate::tables::schema::{
     AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordFile, RecordTombstone, RowChange,
-    Stored,
+    Stored, TenantRate,
 };
 
 const CONSUL_KINDS: [u8; 7] = [
@@ -32,12 +32,13 @@ impl Machine {
         let objects = |kinds: &[u8]| self.objects.bytes_of_kinds(kinds);
         let record_kinds =
             [IdempotencyRecord::KIND, RecordFile::KIND, RecordTombstone::KIND, RowChange::KIND];
+        let job_kinds = [Job::KIND, Queue::KIND, TenantRate::KIND];
 
         let mut kinds = [
             ("keys", memory.records),
             ("history", memory.history),
             ("records", objects(&record_kinds)),
-            ("jobs", objects(&[Job::KIND, Queue::KIND]) + self.objects.indexes.jobs.bytes.total()),
+            ("jobs", objects(&job_kinds) + self.objects.indexes.jobs.bytes.total()),
             ("sessions", self.sessions.bytes.total()),
             ("locks", objects(&[LockEvents::KIND]) + self.locks.bytes().total()),
             ("requests", self.requests.bytes.total() + self.waits.bytes.total()),

@@ -37,6 +37,13 @@ pub(super) struct WorkEnd {
     pub(super) state: u32,
 }
 
+/// The work that already has a key.
+pub(super) struct FirstUse<T> {
+    pub(super) work: T,
+    /// Whether it has the payload or the quantity of the repeat.
+    pub(super) has_same_content: bool,
+}
+
 /// Whether a record belongs to a job or a reservation, by its name or its fingerprint's algorithm.
 pub(super) fn is_work_key(name: &[u8]) -> bool {
     name.first() == Some(&(MARK as u8))
@@ -141,13 +148,12 @@ impl WorkKey {
         effect_key_of_work(machine, namespace, self.name.as_bytes())
     }
 
-    fn check_content(&self, is_same: bool) -> Result<(), RuleError> {
-        if is_same {
-            return Ok(());
+    fn check_quantity<T>(&self, found: Option<FirstUse<T>>) -> Result<Option<T>, RuleError> {
+        if found.as_ref().is_none_or(|found| found.has_same_content) {
+            return Ok(found.map(|found| found.work));
         }
-        let content = if self.name[1..].starts_with('p') { "quantity" } else { "payload" };
         let reason = format!(
-            "the key `{}` was first used with another {content}: new work needs a new key",
+            "the key `{}` was first used with another quantity: new work needs a new key",
             self.text()
         );
         Err(RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", self.text()))
@@ -162,16 +168,25 @@ impl Machine {
             && !matches!(self.record(&record, &txn.lookups), Ok(Some(_)))
     }
 
-    /// The unfinished job or the active hold that has the key. Refuses other content.
+    /// The active hold that has the key. Refuses another quantity.
     pub(super) fn open_work(
         &self,
         namespace: NamespaceId,
         key: &WorkKey,
     ) -> Result<Option<&ObjectKey>, RuleError> {
-        let found = self.objects.indexes.open_keys.get(&key.record_key(namespace));
-        let first = found.and_then(|found| open_key(self.objects.any(found)?));
-        key.check_content(first.is_none_or(|first| first.fingerprint == key.fingerprint))?;
-        Ok(found)
+        key.check_quantity(self.open_use(namespace, key))
+    }
+
+    /// The unfinished job or the active hold that has the key.
+    pub(super) fn open_use(
+        &self,
+        namespace: NamespaceId,
+        key: &WorkKey,
+    ) -> Option<FirstUse<&ObjectKey>> {
+        let work = self.objects.indexes.open_keys.get(&key.record_key(namespace))?;
+        let first = self.objects.any(work).and_then(open_key);
+        let has_same_content = first.is_none_or(|first| first.fingerprint == key.fingerprint);
+        Some(FirstUse { work, has_same_content })
     }
 
     /// The job that has this key, and its state if it has ended.
@@ -200,14 +215,23 @@ impl Machine {
 }
 
 impl Commit<'_> {
-    /// How and when the key's work has ended, unless it began before `since`. Refuses other
-    /// content.
+    /// Like [`Self::ended_use`], for a reservation. Refuses another quantity.
     pub(super) fn ended_work(
         &self,
         namespace: NamespaceId,
         key: &WorkKey,
         since: Revision,
     ) -> Result<Option<(WorkEnd, LogTime)>, RuleError> {
+        key.check_quantity(self.ended_use(namespace, key, since)?)
+    }
+
+    /// How and when the key's work has ended, unless it began before `since`.
+    pub(super) fn ended_use(
+        &self,
+        namespace: NamespaceId,
+        key: &WorkKey,
+        since: Revision,
+    ) -> Result<Option<FirstUse<(WorkEnd, LogTime)>>, RuleError> {
         // A tick leaves no record, so schedules never need the record store.
         let record =
             if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
@@ -223,9 +247,10 @@ impl Commit<'_> {
         } else {
             &key.fingerprint
         };
-        key.check_content(record.fingerprint().is_some_and(|stored| stored.digest == expected))?;
+        let has_same_content = record.fingerprint().is_some_and(|stored| stored.digest == expected);
         let index = done.stored_result().status;
-        Ok(Some((WorkEnd { revision: record.attempt, index, state: record.number }, done.at)))
+        let end = WorkEnd { revision: record.attempt, index, state: record.number };
+        Ok(Some(FirstUse { work: (end, done.at), has_same_content }))
     }
 
     /// Stores a finished record for the key of a job or a reservation, so that a repeat learns how

@@ -5,7 +5,7 @@ use crate::entry::codec;
 use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession};
 use crate::entry::tree::Znode;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
-use crate::tables::jobs::JobIndex;
+use crate::tables::jobs::{JobIndex, TenantLimits};
 use crate::tables::meter::{OPERATION_BYTES, logical_bytes};
 use crate::tables::permissions::AccessIndex;
 use crate::tables::queue_settings::default_settings;
@@ -71,6 +71,7 @@ impl Indexes {
             Service::KIND => self.instances.update_service(key, new.is_some()),
             Job::KIND => self.jobs.update_job(key, both(old, new)),
             Queue::KIND => self.update_queue(key, both(old, new)),
+            TenantRate::KIND => self.jobs.update_tenant_rate(key, new.and_then(TenantRate::of)),
             Schedule::KIND => self.schedules.update(key, both(old, new)),
             LockEvents::KIND => self.lock_events.update(key, both(old, new)),
             Crash::KIND => {
@@ -135,12 +136,15 @@ impl Indexes {
             self.jobs.update_queue(
                 new.number,
                 Some(key),
-                new.settings.tenant_in_flight(),
+                TenantLimits {
+                    in_flight: new.settings.tenant_in_flight(),
+                    rate: new.tenant_rate(),
+                },
                 is_plain,
             );
             self.jobs.set_all_failing(new.number, new.failure_streak == FAILURE_STREAK_MAX);
         } else if let Some(old) = old {
-            self.jobs.update_queue(old.number, None, 0, false);
+            self.jobs.update_queue(old.number, None, TenantLimits::default(), false);
         }
     }
 

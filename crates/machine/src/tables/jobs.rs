@@ -10,8 +10,9 @@
 use crate::entry::codec;
 use crate::entry::command::JobId;
 use crate::tables::counts::{ByNamespace, CountBy, Delta, subtract};
+use crate::tables::record_index::short_hash;
 use crate::tables::schema::{
-    DONE, JOB_STATES, Job, JobState, LEASED, ObjectKey, READY, ReceiveCall,
+    DONE, JOB_STATES, Job, JobState, LEASED, ObjectKey, READY, Rate, ReceiveCall, TenantRate,
 };
 use crate::tables::visits::{Map, Set};
 use crate::types::{Age, LogTime, NamespaceId};
@@ -20,8 +21,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The tenant of a job. All jobs without a tenant count as the tenant `None`, which has no
-/// in-flight cap.
+/// limits.
 pub(crate) type Tenant = Option<Arc<str>>;
+
+/// What a queue allows each tenant. A tenant that has reached one of these limits is *capped*.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct TenantLimits {
+    /// Zero means no limit.
+    pub(crate) in_flight: u64,
+    pub(crate) rate: Option<Rate>,
+}
+
+/// A cleanup's queue, a hash of the key that it shows, whether it can still run, and its id.
+type CleanupEntry = (u64, [u8; 16], bool, JobId);
 
 #[derive(Default)]
 pub(crate) struct JobIndex {
@@ -33,6 +45,7 @@ pub(crate) struct JobIndex {
     /// The merge keys in use, as (queue number, key, job id). A new job with such a key may
     /// be rejected as a duplicate.
     unique: Set<(u64, Arc<str>, JobId)>,
+    cleanups: Set<CleanupEntry>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
     counts: [u64; JOB_STATES.len()],
     /// The number of jobs in all queues that keep failing.
@@ -73,14 +86,16 @@ pub(crate) struct QueueJobs {
     pub(crate) failed: u64,
     /// The first ready job for each tenant and priority rank, in delivery order.
     heads: Heads,
-    /// Like `heads`, for tenants that have reached their in-flight cap.
+    /// Like `heads`, for capped tenants.
     capped: Heads,
     ready: Map<(u8, Tenant), Set<(u64, JobId)>>,
     /// The number of ready jobs, by when they became ready.
     ready_since: CountBy<Age>,
     /// The number of deliveries in progress for each tenant.
     leased: CountBy<Arc<str>>,
-    cap: u64,
+    /// The tenants that a rate limit holds back, each with the limit under which that began.
+    throttled: Map<Arc<str>, Rate>,
+    limits: TenantLimits,
     /// Whether the queue has default settings.
     has_default_settings: bool,
     /// The numbers of unfinished jobs that have failed at least once, and `MANY_FAILURES` times.
@@ -201,8 +216,8 @@ fn failures(job: &Job) -> u32 {
     match job.state.index() {
         // The job has got past its failures, and may now wait for days.
         _ if job.state.is_suspended() => 0,
-        ..LEASED => job.attempt,
-        LEASED => job.attempt.saturating_sub(1),
+        ..LEASED => job.counted_attempts(),
+        LEASED => job.counted_attempts().saturating_sub(1),
         _ => 0,
     }
 }
@@ -218,7 +233,13 @@ fn suspicions(id: JobId, job: &Job) -> impl Iterator<Item = (u64, u64, JobId)> {
     named.map(move |past| (job.queue, codec::fold(0, past.worker.as_bytes()), id))
 }
 
+fn cleanup_entry(id: JobId, job: &Job) -> Option<CleanupEntry> {
+    let ended = job.ended_job().filter(|ended| !ended.key.is_empty())?;
+    Some((job.queue, short_hash(ended.key.as_bytes()), !job.is_final(), id))
+}
+
 const FIRST_ID: JobId = JobId { revision: 0, index: 0 };
+const LAST_ID: JobId = JobId { revision: u64::MAX, index: u32::MAX };
 
 impl JobIndex {
     pub(crate) fn of_queue(&self, queue: u64) -> Option<&QueueJobs> {
@@ -237,7 +258,7 @@ impl JobIndex {
     /// The deliveries in progress to a receiver's calls after `call`, with the numbers of these
     /// calls, in ascending order.
     pub(crate) fn delivered_after(&self, call: ReceiveCall) -> impl Iterator<Item = (u64, JobId)> {
-        let later = self.by_call.range((call, JobId { revision: u64::MAX, index: u32::MAX })..);
+        let later = self.by_call.range((call, LAST_ID)..);
         later
             .take_while(move |(it, _)| it.receiver == call.receiver)
             .map(|(it, id)| (it.sequence, *id))
@@ -327,20 +348,46 @@ impl JobIndex {
 
     /// The jobs that may hold this merge key in a queue, the newest first.
     pub(crate) fn with_key(&self, queue: u64, key: &Arc<str>) -> impl Iterator<Item = JobId> {
-        let last = JobId { revision: u64::MAX, index: u32::MAX };
         self.unique
-            .range((queue, key.clone(), FIRST_ID)..=(queue, key.clone(), last))
+            .range((queue, key.clone(), FIRST_ID)..=(queue, key.clone(), LAST_ID))
             .rev()
             .map(|(_, _, id)| *id)
     }
 
-    /// Updates the index after a queue was added, changed or removed (`key` is `None`). `cap` is
-    /// its in-flight limit per tenant.
+    /// The cleanups of a queue that show this key, each after whether it can still run. Those come
+    /// first, and among them the newest.
+    pub(crate) fn cleanups_with_key(
+        &self,
+        queue: u64,
+        key: &str,
+    ) -> impl Iterator<Item = (bool, JobId)> {
+        let hash = short_hash(key.as_bytes());
+        let entries =
+            self.cleanups.range((queue, hash, false, FIRST_ID)..=(queue, hash, true, LAST_ID));
+        entries.rev().map(|(_, _, can_run, id)| (*can_run, *id))
+    }
+
+    pub(crate) fn update_tenant_rate(&mut self, key: &ObjectKey, new: Option<&TenantRate>) {
+        let (number, tenant) = TenantRate::split_key(key);
+        let throttle = new.filter(|new| new.throttled.is_some()).map(|new| new.rate);
+        self.queues.entry(number).or_default().set_throttle(tenant.into(), throttle);
+        self.remove_if_unused(number);
+    }
+
+    /// The index of a deleted queue goes with its last job, or its last throttled tenant.
+    fn remove_if_unused(&mut self, number: u64) {
+        let is_unused = |queued: &QueueJobs| queued.is_empty() && queued.throttled.is_empty();
+        if !self.names.contains_key(&number) && self.of_queue(number).is_some_and(is_unused) {
+            self.queues.remove(&number);
+        }
+    }
+
+    /// Updates the index after a queue was added, changed or removed (`key` is `None`).
     pub(crate) fn update_queue(
         &mut self,
         number: u64,
         key: Option<&ObjectKey>,
-        cap: u64,
+        limits: TenantLimits,
         has_default_settings: bool,
     ) {
         match key {
@@ -353,11 +400,9 @@ impl JobIndex {
             }
         }
         let queued = self.queues.entry(number).or_default();
-        queued.set_cap(cap);
+        queued.set_limits(limits);
         queued.has_default_settings = has_default_settings;
-        if key.is_none() && queued.is_empty() {
-            self.queues.remove(&number);
-        }
+        self.remove_if_unused(number);
         self.update_idle(number);
     }
 
@@ -377,13 +422,10 @@ impl JobIndex {
             self.insert_job(key, new, old);
         }
 
-        // The index of a deleted queue goes with its last job.
         if let Some(old) = old
             && new.is_none()
-            && !self.names.contains_key(&old.queue)
-            && self.of_queue(old.queue).is_some_and(QueueJobs::is_empty)
         {
-            self.queues.remove(&old.queue);
+            self.remove_if_unused(old.queue);
         }
     }
 
@@ -394,6 +436,9 @@ impl JobIndex {
             && let Some(merge) = old.merge()
         {
             self.unique.remove(&(old.queue, merge.key.clone(), id));
+        }
+        if let Some(entry) = cleanup_entry(id, old) {
+            self.cleanups.remove(&entry);
         }
         match &old.state {
             JobState::Ready { since, .. } => self.ready_since.remove(since, 1),
@@ -433,6 +478,7 @@ impl JobIndex {
         {
             self.unique.insert((new.queue, merge.key.clone(), id));
         }
+        self.cleanups.extend(cleanup_entry(id, new));
         match &new.state {
             JobState::Ready { since, .. } => self.ready_since.add(*since, 1),
             JobState::Leased(lease) => self.by_call.extend(lease.call.map(|call| (call, id))),
@@ -522,9 +568,8 @@ impl QueueJobs {
         first_head(&self.heads, rank).into_iter().chain(first_head(&self.capped, rank)).min()
     }
 
-    /// The round-robin sequence number of the next delivery at this priority rank. Jobs of tenants
-    /// at their in-flight cap have old numbers, so they are only considered if there are no other
-    /// jobs.
+    /// The round-robin sequence number of the next delivery at this priority rank. Jobs of capped
+    /// tenants have old numbers, so they are only considered if there are no other jobs.
     pub(crate) fn current_sequence(&self, rank: u8) -> Option<u64> {
         first_head(&self.heads, rank).or_else(|| first_head(&self.capped, rank))
     }
@@ -742,9 +787,23 @@ impl QueueJobs {
         }
     }
 
-    /// Whether a tenant has reached its cap on in-flight jobs.
+    /// Whether a tenant has reached its limit of in-flight jobs, or its rate limit.
     pub(crate) fn is_capped(&self, tenant: Option<&Arc<str>>) -> bool {
-        self.cap > 0 && tenant.is_some_and(|tenant| self.leased.get(tenant) >= self.cap)
+        let Some(tenant) = tenant else { return false };
+        let TenantLimits { in_flight, rate } = self.limits;
+        let is_busy = in_flight > 0 && self.leased.get(tenant) >= in_flight;
+        is_busy || rate.is_some_and(|rate| self.throttled.get(tenant) == Some(&rate))
+    }
+
+    fn set_throttle(&mut self, tenant: Arc<str>, throttle: Option<Rate>) {
+        let before = self.is_capped(Some(&tenant));
+        match throttle {
+            Some(rate) => self.throttled.insert(tenant.clone(), rate),
+            None => self.throttled.remove(&tenant),
+        };
+        if self.is_capped(Some(&tenant)) != before {
+            self.move_tenant(&Some(tenant), before);
+        }
     }
 
     fn count_leased(&mut self, tenant: &Arc<str>, delta: Delta) {
@@ -779,11 +838,11 @@ impl QueueJobs {
         }
     }
 
-    fn set_cap(&mut self, cap: u64) {
-        if self.cap == cap {
+    fn set_limits(&mut self, limits: TenantLimits) {
+        if self.limits == limits {
             return;
         }
-        self.cap = cap;
+        self.limits = limits;
 
         let heads = std::mem::take(&mut self.heads);
         let capped = std::mem::take(&mut self.capped);

@@ -62,6 +62,10 @@ fn within(
 pub(crate) fn check_settings(settings: &v1::QueueSettings) -> Result<(), RuleError> {
     check_numbers(settings)?;
     within("backoff_first_ms", settings.backoff_first_ms(), 0..=settings.backoff_max_ms())?;
+    within("tenant_rate_limit", settings.tenant_rate_limit(), 0..=1_000_000)?;
+    if let Some(period_ms) = settings.tenant_rate_period_ms {
+        within("tenant_rate_period_ms", period_ms, 100..=DAY_MS)?;
+    }
     ensure(
         settings.weights.len() <= WEIGHTS_MAX,
         "weights",

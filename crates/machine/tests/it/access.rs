@@ -154,6 +154,8 @@ fn a_user_without_permissions_can_call_nothing() {
         "Cancel",
         "RunNow",
         "Wait",
+        "Patch",
+        "Retire",
         "Send",
     ];
     let name_several = name_several.map(|name| format!("Queues/{name}"));

@@ -289,6 +289,7 @@ fn check_each_command_at(version: u16, check: Check) -> Vec<Step> {
         consul_agent,
         consul_keys,
         since_version_2,
+        since_version_3,
         access,
     ];
     for part in parts {
@@ -453,6 +454,22 @@ fn since_version_2(walk: &mut Walk) {
     walk.run(m!(ScheduleDismissRequest, name: "t"));
     walk.run(m!(CrashReportRequest, kind: "service", name: "gone"));
     walk.run(m!(CrashDismissRequest, kind: "service", name: "gone"));
+}
+
+fn since_version_3(walk: &mut Walk) {
+    if walk.version < 3 {
+        walk.missing.retain(|name| !["JobPatch", "JobRetire"].contains(&&**name));
+        return;
+    }
+    let settings = m!(QueueSettings, tenant_rate_limit: 1u64);
+    walk.run(m!(QueueConfigureRequest, queue: "hotels", settings: settings));
+    walk.run(m!(EnqueueRequest, queue: "hotels", jobs: [m!(NewJob, tenant: "ritz")]));
+    let id = format!("{}-0", walk.token());
+    walk.run(m!(ReceiveRequest, queues: ["hotels".to_owned()]));
+
+    let token = walk.token();
+    walk.run(m!(JobPatchRequest, id: &id, token: token, name: "survey"));
+    walk.run(m!(JobRetireRequest, id: &id, token: token, names: ["paid".to_owned()]));
 }
 
 fn counters_and_pools(walk: &mut Walk) {

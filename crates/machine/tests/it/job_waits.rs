@@ -5,7 +5,7 @@ use tenure_machine::*;
 use crate::job_steps::{DAY_MS, begin_with, call, granted, read, receive, started};
 use crate::work::{Log, m};
 
-fn try_wait(log: &mut Log, request: v1::JobWaitRequest) -> Result<String, String> {
+pub(crate) fn try_wait(log: &mut Log, request: v1::JobWaitRequest) -> Result<String, String> {
     match call(log, request)? {
         CallReply::JobWait(reply) if reply.state == "received" => Ok(reply.value),
         CallReply::JobWait(reply) => Ok(reply.state),
@@ -13,7 +13,7 @@ fn try_wait(log: &mut Log, request: v1::JobWaitRequest) -> Result<String, String
     }
 }
 
-fn for_a_day(job: &v1::DeliveredJob, name: &str) -> v1::JobWaitRequest {
+pub(crate) fn for_a_day(job: &v1::DeliveredJob, name: &str) -> v1::JobWaitRequest {
     m!(JobWaitRequest, id: &job.id, token: job.token, name: name, timeout_ms: DAY_MS)
 }
 
@@ -26,7 +26,7 @@ fn sleep(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> String {
     try_wait(log, v1::JobWaitRequest { sleep: true, ..for_a_day(job, name) }).unwrap()
 }
 
-fn suspend(log: &mut Log, job: &v1::DeliveredJob) {
+pub(crate) fn suspend(log: &mut Log, job: &v1::DeliveredJob) {
     log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, suspend: true));
 }
 
@@ -35,14 +35,14 @@ fn ack(log: &mut Log, job: &v1::DeliveredJob) {
 }
 
 /// Returns the outcome, or the error.
-fn send(log: &mut Log, name: &str, value: &str) -> String {
+pub(crate) fn send(log: &mut Log, name: &str, value: &str) -> String {
     match call(log, m!(JobSendRequest, queue: "q", key: "k", name: name, value: value)) {
         Ok(CallReply::JobSend(reply)) => reply.outcome,
         other => format!("{other:?}"),
     }
 }
 
-fn state(log: &Log) -> String {
+pub(crate) fn state(log: &Log) -> String {
     read(log).unwrap().state
 }
 
@@ -191,6 +191,7 @@ fn a_skipped_wait_and_a_shortened_sleep_stay_over() {
     log.run(m!(JobRunNowRequest, queue: "q", key: "k", skip_wait: "paid"));
 
     let job = next(&mut log);
+    wait(&mut log, &job, "paid");
     try_wait(
         &mut log,
         v1::JobWaitRequest {
@@ -563,8 +564,9 @@ fn only_the_first_suspension_for_a_wait_gives_the_attempts_back() {
 
     // Neither a wait that returns at once nor a second suspension for `paid` is progress.
     let job = fail(&mut log, &job);
-    try_wait(&mut log, m!(JobWaitRequest, id: &job.id, token: job.token, name: "peek")).unwrap();
     wait(&mut log, &job, "paid");
+    sleep(&mut log, &job, "pause");
+    try_wait(&mut log, m!(JobWaitRequest, id: &job.id, token: job.token, name: "peek")).unwrap();
     suspend(&mut log, &job);
     send(&mut log, "paid", "1");
     assert_eq!(next(&mut log).attempt, 2);
@@ -609,4 +611,64 @@ fn a_manual_run_has_the_time_of_its_request_and_an_effect_key_of_its_own() {
     assert_eq!(first.headers["tenure-tick-ms"], log.machine.wall().0.0.to_string());
     assert_eq!(first.headers, second.headers);
     assert_ne!(first.effect_key, second.effect_key);
+}
+
+// ---- Long sleeps ----
+
+fn sleep_until(log: &mut Log, job: &v1::DeliveredJob, unix_ms: u64) -> Result<String, String> {
+    let sleep = m!(JobWaitRequest, id: &job.id, token: job.token, name: "arrival", sleep: true);
+    try_wait(log, v1::JobWaitRequest { until_unix_ms: Some(unix_ms), ..sleep })
+}
+
+#[test]
+fn a_sleep_until_a_time_follows_the_time_of_day_and_keeps_its_first_time() {
+    let (mut log, job) = started(1);
+    assert_eq!(sleep_until(&mut log, &job, 420 * DAY_MS).unwrap(), "pending");
+    suspend(&mut log, &job);
+    assert_eq!(read(&log).unwrap().remaining_ms, 420 * DAY_MS);
+
+    // The clock was a month ahead of the truth, or log time has run faster.
+    let mut log = log.fork();
+    log.wall = WallTime(420 * DAY_MS - 1);
+    log.apply(450 * DAY_MS, vec![]);
+    assert_eq!(state(&log), "sleeping");
+
+    log.wall = WallTime(420 * DAY_MS);
+    log.apply(0, vec![]);
+    let job = next(&mut log);
+    assert_eq!(sleep_until(&mut log, &job, 900 * DAY_MS).unwrap(), "elapsed");
+
+    log.wall = WallTime(0);
+    assert_eq!(sleep_until(&mut log, &job, 900 * DAY_MS).unwrap(), "elapsed");
+}
+
+#[test]
+fn a_sleep_until_a_time_ends_early_if_that_is_past_or_the_job_is_run_now() {
+    let (mut past, job) = started(1);
+    let mut early = past.fork();
+
+    past.wall = WallTime(DAY_MS);
+    assert_eq!(sleep_until(&mut past, &job, 0).unwrap(), "elapsed");
+
+    sleep_until(&mut early, &job, DAY_MS).unwrap();
+    suspend(&mut early, &job);
+    early.run(m!(JobRunNowRequest, id: &job.id));
+    let job = next(&mut early);
+    assert_eq!(sleep_until(&mut early, &job, DAY_MS).unwrap(), "elapsed");
+}
+
+#[test]
+fn a_wait_can_last_ten_years() {
+    const TEN_YEARS_MS: u64 = 3_653 * DAY_MS;
+    let (mut log, job) = started(1);
+    let lasting = |timeout_ms| v1::JobWaitRequest { timeout_ms, ..for_a_day(&job, "renewal") };
+
+    assert!(try_wait(&mut log, lasting(TEN_YEARS_MS + 1)).unwrap_err().contains("ten years"));
+    assert!(sleep_until(&mut log, &job, TEN_YEARS_MS + 1).unwrap_err().contains("ten years"));
+    assert_eq!(try_wait(&mut log, lasting(TEN_YEARS_MS)).unwrap(), "pending");
+    suspend(&mut log, &job);
+
+    log.apply(TEN_YEARS_MS - 1, vec![]);
+    assert_eq!(send(&mut log, "renewal", "true"), "stored");
+    assert_eq!(state(&log), "ready");
 }

@@ -18,6 +18,8 @@ mod full_memory;
 mod golden;
 mod growth;
 mod holds;
+mod job_changes;
+mod job_progress;
 mod job_steps;
 mod job_waits;
 mod limits;
@@ -29,6 +31,7 @@ mod outside_view;
 mod retry_period;
 mod sales;
 mod script;
+mod tenant_rates;
 mod tree;
 mod unfinished;
 #[cfg(debug_assertions)]

@@ -645,6 +645,8 @@ fn queues(world: &mut World) {
 
     let (id, token) = world.deliver(queue);
     world.call(FEW, m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
+    world.call(FEW, m!(JobPatchRequest, id: &id, token: token, name: "survey"));
+    world.call(FEW, m!(JobRetireRequest, id: &id, token: token, names: ["paid".to_owned()]));
     world.call(FEW, m!(JobSendRequest, id: &id, name: "paid", value: "true"));
     world.call(FEW, m!(JobReleaseRequest, id: &id, token: token));
     world.call(FEW, m!(JobRunNowRequest, id: &id));

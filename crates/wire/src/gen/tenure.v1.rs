@@ -1714,8 +1714,8 @@ pub struct NewJob {
     #[prost(uint64, optional, tag = "14")]
     pub retention_ms: ::core::option::Option<u64>,
     /// No attempt begins later than this many milliseconds after the enqueue, even if the service was
-    /// down in between: the job becomes dead instead. The limit ends when the job begins a step or a
-    /// wait. At most 366 days, and longer than any delay. Default: no limit.
+    /// down in between: the job becomes dead instead. The limit does not apply once a step is done or
+    /// may be, or a wait has begun. At most 366 days, and longer than any delay. Default: no limit.
     #[prost(uint64, optional, tag = "15")]
     pub ttl_ms: ::core::option::Option<u64>,
     /// At most 64 headers, 8,192 bytes in total. Commands get each one as an environment
@@ -1735,9 +1735,10 @@ pub struct NewJob {
     #[prost(string, tag = "18")]
     pub tracestate: ::prost::alloc::string::String,
     /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets the
-    /// first job, even after that is done or dead. Another payload is a MISMATCH. Cancelling or
-    /// purging the job frees the key only if the job was never delivered and gets no cleanup, and
-    /// never while new work waits for an operator after a restore or a rollback.
+    /// first job, even after that is done or dead. Another payload is a MISMATCH, unless
+    /// `on_duplicate` is KEEP_FIRST. Cancelling or purging the job frees the key only if the job was
+    /// never delivered and gets no cleanup, and never while new work waits for an operator after a
+    /// restore or a rollback.
     #[prost(string, tag = "19")]
     pub key: ::prost::alloc::string::String,
     /// How long the job has already waited elsewhere, such as in an outbox, in milliseconds. This
@@ -1882,7 +1883,8 @@ pub struct DeliveredJob {
     /// The number of this attempt, from 1.
     #[prost(uint32, tag = "6")]
     pub attempt: u32,
-    /// The job becomes dead after this many failed attempts.
+    /// The job becomes dead if the attempt with this number fails. An attempt that completes a new
+    /// step does not count, and so raises this number, unless it is 1.
     #[prost(uint32, tag = "7")]
     pub max_attempts: u32,
     /// The visibility timeout: how long this worker has the job, in milliseconds from the delivery.
@@ -2226,8 +2228,8 @@ pub struct JobWaitRequest {
     /// sleeps together.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// How long to wait, even if the service is down in between: at most 366 days. Only the first call
-    /// with this name counts. Default: 0, which only takes a value that has already arrived.
+    /// How long to wait, even if the service is down in between: at most ten years (3,653 days). Only
+    /// the first call with this name counts. Default: 0, which only takes a value that has arrived.
     #[prost(uint64, tag = "4")]
     pub timeout_ms: u64,
     /// Wait for the whole time, and accept no value.
@@ -2237,6 +2239,10 @@ pub struct JobWaitRequest {
     /// repeat after the wait.
     #[prost(bool, tag = "6")]
     pub resume_only: bool,
+    /// With `sleep`, in place of `timeout_ms`: sleep until this time, in milliseconds since 1970 by
+    /// the leader's clock. At most ten years ahead. A time in the past has elapsed at once.
+    #[prost(uint64, optional, tag = "7")]
+    pub until_unix_ms: ::core::option::Option<u64>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2253,6 +2259,52 @@ pub struct JobWaitReply {
     /// If the state is `received`: the value that was sent.
     #[prost(string, tag = "3")]
     pub value: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobPatchRequest {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// Required. Names the change: 1 to 128 bytes, without a comma. A step or a wait may have the same
+    /// name. It counts towards the job's 100 names.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobPatchReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// Whether the job takes the new code. Every later call with this name gets the same response.
+    #[prost(bool, tag = "2")]
+    pub patched: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobRetireRequest {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// Required. 1 to 100 names of steps, waits or sleeps. Those that the job lacks are ignored.
+    #[prost(string, repeated, tag = "3")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobRetireReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobSendRequest {
@@ -2513,6 +2565,14 @@ pub struct QueueSettings {
     /// removes the setting. Default: none, and the field is absent.
     #[prost(string, optional, tag = "19")]
     pub cleanup: ::core::option::Option<::prost::alloc::string::String>,
+    /// Like `rate_limit`, for each tenant on its own. A tenant at its limit delays no other, and jobs
+    /// without a tenant have no such limit. 0 removes it. Default: none, and the field is absent.
+    #[prost(uint64, optional, tag = "20")]
+    pub tenant_rate_limit: ::core::option::Option<u64>,
+    /// The period of `tenant_rate_limit`: 100 to 86,400,000 ms (one day). Default: 1,000, and the
+    /// field is absent.
+    #[prost(uint64, optional, tag = "21")]
+    pub tenant_rate_period_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueConfigureReply {
@@ -2808,7 +2868,7 @@ pub struct Job {
     pub ended: ::core::option::Option<::prost::alloc::boxed::Box<EndedJob>>,
     /// For programs, if a dead job needs more than a retry: `value-unread` (its handler returned
     /// without reading a value), or `succeeded-late` (too late to stop its cleanup). For a job in
-    /// `needs-decision`: `steps-changed` (its handler has skipped the steps in `waiting_for`), or
+    /// `needs-decision`: `steps-changed` (its handler has skipped what is in `waiting_for`), or
     /// `once-undecided` (a `once` of its handler is too late for `RETRY`).
     #[prost(string, optional, tag = "39")]
     pub reason_code: ::core::option::Option<::prost::alloc::string::String>,
@@ -3022,6 +3082,9 @@ pub enum OnDuplicate {
     ReplacePayload = 1,
     /// Refuses the call with DUPLICATE.
     Error = 2,
+    /// Like RETURN_EXISTING, even if the job that has the `key` has another payload. The first payload
+    /// stays.
+    KeepFirst = 3,
 }
 impl OnDuplicate {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3033,6 +3096,7 @@ impl OnDuplicate {
             Self::ReturnExisting => "RETURN_EXISTING",
             Self::ReplacePayload => "REPLACE_PAYLOAD",
             Self::Error => "ERROR",
+            Self::KeepFirst => "KEEP_FIRST",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3041,6 +3105,7 @@ impl OnDuplicate {
             "RETURN_EXISTING" => Some(Self::ReturnExisting),
             "REPLACE_PAYLOAD" => Some(Self::ReplacePayload),
             "ERROR" => Some(Self::Error),
+            "KEEP_FIRST" => Some(Self::KeepFirst),
             _ => None,
         }
     }
@@ -3067,6 +3132,10 @@ method!(JobRunNowRequest, "/tenure.v1.Queues/RunNow", JobRunNowReply, namespace)
 reply!(JobRunNowReply, "tenure.v1", "JobRunNowReply", header);
 method!(JobWaitRequest, "/tenure.v1.Queues/Wait", JobWaitReply, namespace);
 reply!(JobWaitReply, "tenure.v1", "JobWaitReply", header);
+method!(JobPatchRequest, "/tenure.v1.Queues/Patch", JobPatchReply, namespace);
+reply!(JobPatchReply, "tenure.v1", "JobPatchReply", header);
+method!(JobRetireRequest, "/tenure.v1.Queues/Retire", JobRetireReply, namespace);
+reply!(JobRetireReply, "tenure.v1", "JobRetireReply", header);
 method!(JobSendRequest, "/tenure.v1.Queues/Send", JobSendReply, namespace);
 reply!(JobSendReply, "tenure.v1", "JobSendReply", header);
 method!(RedriveRequest, "/tenure.v1.Queues/Redrive", SweepReply, namespace);
@@ -3833,6 +3902,11 @@ pub struct IdempotencyBeginRequest {
     /// are replayed, and it stops no job if a rollback removes it.
     #[prost(bool, tag = "18")]
     pub inserted: bool,
+    /// With `job_id`: the name of an exclusive lock that the handler has taken, if this is its first
+    /// step under that lock. The lock would not last until the job's next attempt, so the call is
+    /// INVALID unless the step has begun before.
+    #[prost(string, tag = "21")]
+    pub under_lock: ::prost::alloc::string::String,
     /// The key is that of a webhook's event, which its provider keeps and sends again. So with RETRY,
     /// an attempt that nobody repeats is not reported, and expires.
     #[prost(bool, tag = "19")]
@@ -3846,7 +3920,8 @@ pub struct IdempotencyBeginRequest {
     pub retry_for_ms: ::core::option::Option<u64>,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
     /// little of the reserve, so that its queue can drain. An interrupted attempt with RETRY is not
-    /// reported while that job can run again. Any other id is ignored.
+    /// reported while that job can run again. Outside of the job's steps, a new key is IN_FLIGHT with
+    /// the fact `unreplayed` if the handler has skipped a done step. Any other id is ignored.
     #[prost(string, tag = "17")]
     pub parent_job: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -4200,7 +4275,7 @@ pub struct StepOutcomeRequest {
     /// Required. The token of the cleanup's delivery.
     #[prost(uint64, tag = "2")]
     pub token: u64,
-    /// Required. The name of a step of the ended job.
+    /// Required. The name of a step of the ended job, or of a wait.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     /// A decision to store first, as in Reconcile: `release` means that the step has had no effect. It
@@ -4209,6 +4284,10 @@ pub struct StepOutcomeRequest {
     pub decision: ::core::option::Option<
         ::prost::alloc::boxed::Box<IdempotencyReconcileRequest>,
     >,
+    /// `name` is that of a wait: return the value that was sent under it. RESULT_NOT_RETAINED if the
+    /// job has ended before cluster version 3, and only the start of the value is left.
+    #[prost(bool, tag = "5")]
+    pub wait: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4220,7 +4299,7 @@ pub struct StepOutcomeReply {
     pub header: ::core::option::Option<Header>,
     /// `done`, `failed`, `no-effect` (the step never began, or every attempt did nothing), or
     /// `unknown`. For `unknown`, call again with a decision, or release the cleanup with
-    /// `awaits_decision`.
+    /// `awaits_decision`. With `wait`: `received` or `no-value`.
     #[prost(string, tag = "2")]
     pub outcome: ::prost::alloc::string::String,
     /// For `done` and `failed`: the stored result. It lacks its value if it has `not_retained`, or
@@ -4230,6 +4309,9 @@ pub struct StepOutcomeReply {
     /// For `unknown`: the step's record, with its `attempt`, `effect_key` and `since_ms`.
     #[prost(message, optional, boxed, tag = "4")]
     pub record: ::core::option::Option<::prost::alloc::boxed::Box<IdempotencyRecord>>,
+    /// For `received`: the value, as in JobWaitReply.
+    #[prost(string, tag = "5")]
+    pub value: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyReconcileReply {

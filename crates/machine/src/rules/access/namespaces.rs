@@ -211,7 +211,7 @@ fn is_history_only(key: &ObjectKey, object: &Object, now: LogTime) -> bool {
         // An active reservation hold needs no check here: its pool already makes the namespace
         // non-empty.
         Object::LockEvents(_) | Object::Hold(_) | Object::RecordTombstone(_) => true,
-        Object::Crash(_) => true,
+        Object::Crash(_) | Object::TenantRate(_) => true,
         Object::Service(service) => service.remove_at.is_some(),
         Object::IdempotencyRecord(_) => is_work_key(key.name()),
         Object::RecordFile(file) => !file.has_listed_records(now),

@@ -47,6 +47,7 @@ impl Rule for Begin {
     fn clear_newer_fields(&mut self, cluster_version: u16) {
         Feature::StepChanges.clear_unless_in(cluster_version, &mut self.inserted);
         Feature::OverdueRetries.clear_unless_in(cluster_version, &mut self.webhook);
+        Feature::StepsUnderLocks.clear_unless_in(cluster_version, &mut self.under_lock);
         Feature::RetryPeriod.clear_unless_in(cluster_version, &mut self.retry_for_ms);
     }
 
@@ -153,6 +154,7 @@ fn run_begin(
     // The caller's settings may lengthen the retention, or make an unknown outcome need a decision.
     // If the call is alone in its transaction, both changes stay even if it is refused below.
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
+    commit.check_once_of_job(&key, begin)?;
     commit.admit_child_record(&key, begin)?;
     let is_extended = commit.extend_retention(&key, begin);
     let is_escalated =
@@ -238,6 +240,7 @@ impl Rule for v1::IdempotencyOnceRequest {
         let begin = begin_of_once(self);
         let now = commit.m.stamp;
 
+        commit.check_once_of_job(&key, &begin)?;
         commit.admit_child_record(&key, &begin)?;
 
         // A longer retention stays even if the call is refused below.

@@ -120,12 +120,13 @@ impl Rule for v1::JobRunNowRequest {
         // A handler acts on the timeout of a wait, so only a test that names the wait may cause
         // one.
         let is_postponed = matches!(job.state.index(), SCHEDULED | BACKOFF | SNOOZED);
+        let is_stopped = commit.m.has(Feature::Patches) && job.is_stopped();
         let woken = match skipped_wait {
             Some(name) => job.is_suspended_for(name),
-            None => is_postponed || job.is_suspended_for_sleep(),
+            None => is_postponed || is_stopped || job.is_suspended_for_sleep(),
         };
         if woken && job.state.is_suspended() {
-            job.fire_timer(skipped_wait, commit.m.age());
+            job.fire_timer(skipped_wait, commit.m.moment());
         }
 
         let state = if woken { commit.end_pause(id, job) } else { job.state.name() };
@@ -502,7 +503,7 @@ impl Commit<'_> {
 
         self.revive_job_key(&id.key(to.namespace()));
         job.queue = number;
-        job.attempt = 0;
+        job.reset_attempts();
         job.release_count = 0;
         // The time to live does not apply again after a redrive.
         if let Some(options) = job.options.as_mut().filter(|options| options.ttl_ms > 0) {

@@ -5,8 +5,8 @@
 //! bad deployment must not refund a thousand orders. A cleanup has no cleanup itself.
 //!
 //! A job with a cleanup is final: retrying it would pay what was refunded. Until the cleanup has
-//! ended, the job keeps its steps and its key, and nothing removes it. `step_outcomes.rs` shows
-//! those steps to the cleanup, which is not delivered while one of them runs.
+//! ended, the job keeps its steps, its values and its key, and nothing removes it.
+//! `step_outcomes.rs` shows them to the cleanup, which is not delivered while a step runs.
 //!
 //! A worker that was thought lost may still report a success. Before the cleanup's first delivery,
 //! that makes the job done and withdraws the cleanup. Afterwards, it makes both of them dead
@@ -28,6 +28,7 @@ use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::rules::queues::finish::JobOutcome;
 use crate::rules::queues::ordering::Placement;
 use crate::rules::queues::steps::{is_unresolved, open, step_name};
@@ -107,7 +108,10 @@ impl Commit<'_> {
         self.revive_job_key(job_key);
         job.set_cleanup_link(Some(CleanupLink::Open(id)));
         job.truncate_payload();
-        job.close_waits(self.m.age());
+        job.close_waits(self.m.moment());
+        if !self.m.has(Feature::CleanupsOfWaits) {
+            job.truncate_values();
+        }
         self.put_ended_job(job_key, job);
 
         self.serve_queue(queue, None);
@@ -226,6 +230,7 @@ impl Commit<'_> {
 
         self.forget_steps(&job_key, &job);
         job.clear_steps();
+        job.truncate_values();
         self.record_run(&queue, JobId::of_key(&job_key), &job, job.state.index());
 
         // The key must not say `DEAD`, which lets a job that a restore has lost be enqueued again.

@@ -19,16 +19,23 @@ use crate::entry::texts;
 use crate::release::Feature;
 use crate::state::Machine;
 use crate::tables::queue_settings::default_settings;
-use crate::tables::schema::{CLEANED_UP, DEAD, Job, JobEnd, JobState, ObjectKey, Queue};
+use crate::tables::schema::{
+    CLEANED_UP, DEAD, IdempotencyRecord, Job, JobEnd, JobState, ObjectKey, Queue,
+};
 
 /// How many dead jobs one success marks as overtaken. Each mark also covers all older jobs.
 const MARKED_MAX: usize = 100;
 
 /// The states of a step that has had its effect, or may have had it.
-pub(super) const STATES_WITH_EFFECT: [&str; 5] =
+const STATES_WITH_EFFECT: [&str; 5] =
     ["completed", "skipped", "running", "abandoned", "needs-reconcile"];
 
 impl Machine {
+    /// Whether a step is done, or may be.
+    pub(super) fn may_have_had_effect(&self, step: &IdempotencyRecord) -> bool {
+        step.state_at(self.stamp).is_some_and(|state| STATES_WITH_EFFECT.contains(&state))
+    }
+
     /// Whether a job has a done or unknown step or `once`. A cleanup also answers for the job
     /// before it.
     pub(super) fn has_had_effect(&self, job_key: &ObjectKey, job: &Job) -> bool {

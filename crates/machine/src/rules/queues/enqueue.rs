@@ -23,6 +23,11 @@ use crate::tables::schema::{
 use crate::types::*;
 
 impl Rule for v1::EnqueueRequest {
+    fn since(&self) -> u16 {
+        let keeps_first = |new: &v1::NewJob| new.on_duplicate() == v1::OnDuplicate::KeepFirst;
+        Feature::FirstPayload.version_if(self.jobs.iter().any(keeps_first))
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
         ensure(
@@ -143,20 +148,24 @@ impl Commit<'_> {
 
         // An idempotency key belongs to its job while that is open, and to a record afterwards.
         if let Some(work_key) = &work_key {
-            if let Some(first) = self.m.open_work(key.namespace(), work_key)? {
-                return self.duplicate_job(key, JobId::of_key(first), new);
+            if let Some(open) = self.m.open_use(key.namespace(), work_key) {
+                let first = JobId::of_key(open.work);
+                self.check_payload(first, open.has_same_content, work_key, new)?;
+                return self.duplicate_job(key, first, new);
             }
-            if let Some((WorkEnd { revision, index, state }, ended_at)) =
-                self.ended_work(key.namespace(), work_key, Revision(0))?
-                // A dead job that a restore has lost could never be redriven.
-                && !(state as usize == DEAD && self.m.is_in_lost_period(revision))
-            {
+            if let Some(ended) = self.ended_use(key.namespace(), work_key, Revision(0))? {
+                let (WorkEnd { revision, index, state }, ended_at) = ended.work;
                 let first = JobId { revision: revision.0, index };
-                let age_ms = match self.object::<Job>(&first.key(key.namespace())) {
-                    Some(job) => self.age_ms_of(job),
-                    None => self.m.ms_ago(ended_at),
-                };
-                return duplicate(first, job_state_name(state as usize), age_ms, new);
+                self.check_payload(first, ended.has_same_content, work_key, new)?;
+
+                // A dead job that a restore has lost could never be redriven.
+                if state as usize != DEAD || !self.m.is_in_lost_period(revision) {
+                    let age_ms = match self.object::<Job>(&first.key(key.namespace())) {
+                        Some(job) => self.age_ms_of(job),
+                        None => self.m.ms_ago(ended_at),
+                    };
+                    return duplicate(first, job_state_name(state as usize), age_ms, new);
+                }
             }
         }
 
@@ -184,6 +193,28 @@ impl Commit<'_> {
 
         self.put_object(&id.key(key.namespace()), job);
         Ok(v1::EnqueuedJob { id: id.to_string(), ..Default::default() })
+    }
+
+    /// Refuses a repeat with another payload, unless it lets the first one win.
+    fn check_payload(
+        &self,
+        first: JobId,
+        is_same: bool,
+        key: &WorkKey,
+        new: &v1::NewJob,
+    ) -> Result<(), RuleError> {
+        if is_same || new.on_duplicate() == v1::OnDuplicate::KeepFirst {
+            return Ok(());
+        }
+
+        let key = key.text();
+        let reason = format!(
+            "job {first} already has the key `{key}`, with another payload, so nothing was added. \
+             If this is a retry, that job does the work: send the same payload each time, or set \
+             `on_duplicate` to `first`"
+        );
+        let refusal = RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", key);
+        Err(if self.m.has(Feature::FirstPayload) { refusal.fact("job", first) } else { refusal })
     }
 
     /// A job that is enqueued now. The caller sets its rank, its options and its state.

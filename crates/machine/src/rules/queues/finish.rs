@@ -11,6 +11,7 @@ use crate::entry::command::{JobId, Receipt};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::entry::texts;
+use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::memory_limit::SMALL_BYTES;
 use crate::rules::queues::job::{
@@ -251,8 +252,11 @@ impl Rule for v1::NackRequest {
             ));
         }
 
-        let is_plain_failure = !(self.unconfirmed || self.dead || self.abandoned);
-        if is_plain_failure && commit.leased_job(&receipt)?.0.has_refused_once() {
+        // A worker may take a refusal that only a decision can lift for a failure of its handler.
+        let (job, _) = commit.leased_job(&receipt)?;
+        let is_stopped = commit.m.has(Feature::Patches) && job.step_change().is_some();
+        let needs_decision = is_stopped || (job.has_refused_once() && !self.dead);
+        if needs_decision && !self.unconfirmed && !self.abandoned {
             let delay_ms = Some(DECISION_PAUSE_MS);
             let end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
             return commit
@@ -310,7 +314,7 @@ impl Rule for v1::JobReleaseRequest {
             end.cause = PauseCause::Decision;
             end.delay_ms = Some(DECISION_PAUSE_MS);
         } else if self.suspend
-            && let Some(suspension) = job.suspension(commit.m.age())
+            && let Some(suspension) = job.suspension(commit.m.moment())
         {
             end.how = DeliveryOutcome::Suspended;
             end.cause = suspension.cause;
@@ -636,7 +640,8 @@ impl Commit<'_> {
             self.strand_steps(&job_key, &job);
         } else {
             job.truncate_payload();
-            job.close_waits(self.m.age());
+            job.close_waits(self.m.moment());
+            job.truncate_values();
             self.forget_steps(&job_key, &job);
             job.clear_steps();
 
@@ -785,9 +790,11 @@ impl Commit<'_> {
         };
         let lease = Arc::clone(lease);
         self.add_to_job_history(key, &mut job, &lease, &end);
+        let job_key = id.key(key.namespace());
+        let is_uncounted = self.count_progress(&job_key, &mut job, end.how.uses_attempt());
         self.count_delivery(key, id, &mut job, &end);
         let attempt = job.attempt;
-        let is_spent = self.has_spent_attempts(key, id, &job);
+        let is_spent = !is_uncounted && self.has_spent_attempts(key, id, &job);
 
         // The job must not run again if its work may be done: this handler could not confirm its
         // outcome, or the handler of an earlier delivery has reported late.
@@ -823,6 +830,7 @@ impl Commit<'_> {
         }
 
         // The time to live does not interrupt an attempt, but allows no further one.
+        self.update_expiry(&job_key, &mut job);
         if job.end_of_life().is_some_and(|end| end <= self.m.age()) {
             self.finish_job(key, id, job, JobOutcome::Expired);
             return move_reply(DEAD, 0, attempt);
@@ -878,7 +886,7 @@ impl Commit<'_> {
 
             // The backoff follows from the attempts, so it starts again too.
             if job.mark_suspended() {
-                job.attempt = 0;
+                job.reset_attempts();
             }
         }
 
@@ -914,7 +922,7 @@ impl Commit<'_> {
         let attempt = job.attempt;
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),
-            _ => backoff_ms(&self.queue(key).settings, id, attempt),
+            _ => backoff_ms(&self.queue(key).settings, id, job.counted_attempts()),
         });
 
         let group = job.group().cloned();
@@ -945,7 +953,14 @@ impl Commit<'_> {
     /// Handles a job whose deadline has passed: its delay, visibility timeout, time to live or
     /// retention has ended.
     pub(crate) fn job_due(&mut self, job_key: &ObjectKey) {
-        let Some(job) = self.object::<Job>(job_key).cloned() else { return };
+        let Some(mut job) = self.object::<Job>(job_key).cloned() else { return };
+
+        // A decision or a late result may have changed whether the job expires, and so when it is
+        // due.
+        if job.state.is_pending() && self.update_expiry(job_key, &mut job) {
+            return self.put_object(job_key, job);
+        }
+
         let key = self.queue_of(&job);
         let id = JobId::of_key(job_key);
         let group = job.group().cloned();
@@ -990,13 +1005,21 @@ impl Commit<'_> {
     }
 
     /// Ends the delay or the pause of a job early, and returns the name of its new state.
-    pub(super) fn end_pause(&mut self, id: JobId, job: Job) -> &'static str {
+    pub(super) fn end_pause(&mut self, id: JobId, mut job: Job) -> &'static str {
         let key = self.queue_of(&job);
+        let job_key = id.key(key.namespace());
         let group = job.group().cloned();
-        self.resume_job(&key, id, job);
+
+        // A decision may have shown that the job has done nothing, and so has expired.
+        let is_changed = self.update_expiry(&job_key, &mut job);
+        if is_changed && job.end_of_life().is_some_and(|end| end <= self.m.age()) {
+            self.finish_job(&key, id, job, JobOutcome::Expired);
+        } else {
+            self.resume_job(&key, id, job);
+        }
         self.serve_queue(&key, group.as_deref());
 
-        let job = self.object::<Job>(&id.key(key.namespace()));
+        let job = self.object::<Job>(&job_key);
         job.expect("it was just stored").state.name()
     }
 

@@ -24,7 +24,7 @@ pub(super) const PAYLOAD_START_BYTES: usize = 120;
 const HEADERS_MAX: usize = 64;
 /// The byte limit for header names, header values and the trace context together.
 const HEADER_BYTES_MAX: usize = 8 << 10;
-const DAY_MS: u64 = 86_400_000;
+pub(super) const DAY_MS: u64 = 86_400_000;
 /// The longest delay.
 pub(super) const DELAY_MAX_MS: u64 = 366 * DAY_MS;
 
@@ -62,6 +62,8 @@ impl JobOptions {
             child_retention_ms: 0,
             used_records: None,
             refused_delivery: None,
+            furthest: None,
+            patches: Vec::new(),
         };
         (options != Self::default()).then(|| Arc::new(options))
     }
@@ -281,7 +283,9 @@ pub(super) fn group_wait_key(queue: &ObjectKey, group: &str) -> ObjectKey {
     ObjectKey::of::<Queue>(queue.namespace(), &name)
 }
 
+/// The number of the job's last attempt, unless that one finishes a step.
 pub(super) fn max_attempts(job: &Job, settings: &v1::QueueSettings) -> u32 {
     let own = job.options.as_ref().map_or(0, |options| options.max_attempts);
-    if own == 0 { settings.max_attempts() } else { own }
+    let allowed = if own == 0 { settings.max_attempts() } else { own };
+    if allowed == 1 { 1 } else { allowed + job.uncounted_attempts() }
 }

@@ -50,13 +50,16 @@
 //! - `job`: new jobs, and the names and ids in requests
 //! - `enqueue`, `receive` and `finish`: the life cycle of a job
 //! - `steps`: the parts of a job that each run once
-//! - `step_changes`: stops a job whose handler has renamed or removed a step
+//! - `step_changes`: stops a job whose handler has changed its steps or waits without saying so
+//! - `patches`: the changes that a handler declares
+//! - `progress`: what a job's steps mean for its attempts and its time to live
 //! - `children`: work whose key is derived from a job's effect key
 //! - `dead_letters`: which dead jobs stay, and which have been overtaken in their group
 //! - `waits`: the parts of a job that end by a value from outside, or after a time
 //! - `cleanups` and `step_outcomes`: the job that follows a bad end, and what it can find out
 //! - `selector`: finds a job by its id or its key
 //! - `ordering`: the order in which jobs are delivered
+//! - `rates`: the rate limits of a queue and of its tenants
 //! - `settings` and `admin`: calls for operators
 //! - `reads`: reads of queues and jobs
 
@@ -68,6 +71,9 @@ pub(crate) mod enqueue;
 mod finish;
 pub(crate) mod job;
 mod ordering;
+mod patches;
+mod progress;
+mod rates;
 pub(crate) mod reads;
 mod receive;
 mod selector;

@@ -122,7 +122,8 @@ impl Commit<'_> {
         };
         let others = self.m.objects.indexes.jobs.other_suspects(id, job);
         let mut others = others.filter_map(|id| self.object::<Job>(&id.key(key.namespace())));
-        self.m.stamp < expiry.ended.plus(backoff_ms(settings, id, job.attempt) + ISOLATION_MAX_MS)
+        self.m.stamp
+            < expiry.ended.plus(backoff_ms(settings, id, job.counted_attempts()) + ISOLATION_MAX_MS)
             && others
                 .any(|other| is_last(job, false) || is_last(other, other.state.index() == LEASED))
     }

@@ -279,6 +279,9 @@ fn add_state_details(message: &mut v1::Job, id: JobId, job: &Job, view: &QueryCo
         JobState::Scheduled(DueTime::At(moment)) => {
             message.remaining_ms = moment.0.saturating_sub(view.wall.0);
         }
+        _ if let Some(moment) = job.wake_time() => {
+            message.remaining_ms = moment.0.saturating_sub(view.wall.0);
+        }
         JobState::Scheduled(DueTime::After(age)) | JobState::Paused { until: age, .. } => {
             message.remaining_ms = age.0.saturating_sub(view.machine.age().plus(view.idle_ms).0);
             if job.is_stopped()

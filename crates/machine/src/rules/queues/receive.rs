@@ -12,7 +12,6 @@ use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::{JobId, Limit};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
-use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{
     JOBS_PER_CALL, check_group, check_queue_name, check_visibility, group_wait_key, max_attempts,
@@ -445,11 +444,9 @@ impl Commit<'_> {
             late: None,
             reserve_used: 0,
             cancel_reason: Box::default(),
-            unreplayed: if self.m.has(Feature::StepChanges) {
-                job.required_steps()
-            } else {
-                Vec::new()
-            },
+            unreplayed: Vec::new(),
+            unreplayed_waits: Vec::new(),
+            is_behind: false,
             call,
         };
 
@@ -466,10 +463,11 @@ impl Commit<'_> {
         );
 
         self.count_priority_skip(key, job.rank);
-        self.count_for_rate_limit(key);
+        self.count_for_rate_limits(key, job.tenant());
         job.attempt = job.attempt.saturating_add(1);
         job.token = self.at;
         job.state = JobState::Leased(Arc::new(lease));
+        self.m.begin_replay(&job_key, &mut job);
         let delivered = v1::DeliveredJob {
             queue: queue.to_owned(),
             visibility_ms,

@@ -1,4 +1,4 @@
-//! Finds the job that a call names: by its id, or by its queue and idempotency key.
+//! Finds the job that a call names: by its id, or by its queue and the key that it shows.
 
 use tenure_wire::tenure::v1;
 
@@ -6,13 +6,14 @@ use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::record_store::StoreLookup;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions};
 use crate::rules::queues::job::{check_queue_name, job_id};
 use crate::rules::reads::QueryContext;
 use crate::rules::work_keys::check_key;
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
-use crate::tables::schema::{Job, WorkKey, job_state_name};
+use crate::tables::schema::{Job, ObjectKey, Queue, WorkKey, job_state_name};
 use crate::types::NamespaceId;
 
 #[derive(Clone, Copy)]
@@ -84,7 +85,14 @@ impl Machine {
     ) -> Result<(JobId, &Job), RuleError> {
         let (id, final_state) = match selector {
             JobSelector::Id(id) => (id, None),
-            JobSelector::Key { queue, key } => self.job_with_key(namespace, queue, key, lookups)?,
+            JobSelector::Key { queue, key } => {
+                match self.job_with_key(namespace, queue, key, lookups) {
+                    Err(missing) if missing.code == RuleErrorCode::NotFound => {
+                        (self.cleanup_with_key(namespace, queue, key)?.ok_or(missing)?, None)
+                    }
+                    found => found?,
+                }
+            }
         };
         if let Some(job) = self.objects.get(&id.key(namespace)) {
             return Ok((id, job));
@@ -97,6 +105,32 @@ impl Machine {
         let reason = format!("job {id} is {state}, but its details are no longer kept");
         let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason);
         Err(refusal.fact("job", id).fact("state", state))
+    }
+
+    /// The cleanup that shows this key and can still run, or else the newest one. Several queues
+    /// may share a cleanup queue, so the key can be ambiguous.
+    fn cleanup_with_key(
+        &self,
+        namespace: NamespaceId,
+        queue: &str,
+        key: &str,
+    ) -> Result<Option<JobId>, RuleError> {
+        let queue = self.objects.get::<Queue>(&ObjectKey::of::<Queue>(namespace, queue.as_bytes()));
+        let Some(queue) = queue.filter(|_| self.has(Feature::CleanupsOfWaits)) else {
+            return Ok(None);
+        };
+
+        let mut cleanups = self.objects.indexes.jobs.cleanups_with_key(queue.number, key);
+        match (cleanups.next(), cleanups.next()) {
+            (Some((_, newer)), Some((true, older))) => {
+                let reason = format!(
+                    "the cleanups {older} and {newer} both have the key `{key}`: name one by its \
+                     id, and give each queue its own cleanup queue"
+                );
+                Err(RuleError::conflict(key, reason))
+            }
+            (found, _) => Ok(found.map(|(_, id)| id)),
+        }
     }
 }
 

@@ -1,5 +1,4 @@
-//! The settings of a queue, its rate limit, and its breaker, which pauses delivery while too many
-//! jobs fail.
+//! The settings of a queue, and its breaker, which pauses delivery while too many jobs fail.
 //!
 //! The settings are stored as the message that callers send. A new setting needs a field in that
 //! message, the rule that reads it, and, if it is a number, a line in the table in
@@ -26,6 +25,7 @@ fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
     }
     settings.merge(&given.encode_to_vec()[..]).expect("a message can be read");
     settings.cleanup.take_if(|name| name.is_empty());
+    settings.tenant_rate_limit.take_if(|limit| *limit == 0);
     settings.weights.retain(|_, weight| *weight != 1);
     settings.breaker = settings.breaker.filter(|breaker| breaker.percent > 0);
     if let Some(v1::QueueBreaker { window_ms, min, pause_ms, .. }) = &mut settings.breaker {
@@ -48,22 +48,6 @@ impl Queue {
         !self.settings.paused() && self.tripped.is_none() && self.throttled.is_none()
     }
 
-    /// Counts a delivery for the rate limit, with the generic cell rate algorithm (ITU-T I.371).
-    ///
-    /// A delivery may be early by a quarter of the margin, so that late timers cost no throughput.
-    /// No more is saved up while the queue is idle, so no period has too many deliveries.
-    fn count_delivery(&mut self, now: LogTime) {
-        let limit = self.settings.rate_limit();
-        let period_ms = self.settings.rate_period_ms();
-        let margin_ms = (period_ms / 10).min(1_000);
-        let interval_us = ((period_ms + margin_ms) * 1_000).div_ceil(limit);
-
-        self.next_delivery_us =
-            self.next_delivery_us.max(now.0.saturating_mul(1_000)).saturating_add(interval_us);
-        let earliest = LogTime(self.next_delivery_us.div_ceil(1_000).saturating_sub(margin_ms / 4));
-        self.throttled = (earliest > now).then_some(earliest);
-    }
-
     /// The maximum number of concurrent deliveries, for the whole queue and per tenant. Zero means
     /// no limit.
     pub(super) fn caps(&self) -> [u64; 2] {
@@ -72,6 +56,13 @@ impl Queue {
 }
 
 impl Rule for v1::QueueConfigureRequest {
+    fn since(&self) -> u16 {
+        let limits_tenants = |settings: &v1::QueueSettings| {
+            settings.tenant_rate_limit.is_some() || settings.tenant_rate_period_ms.is_some()
+        };
+        Feature::TenantRates.version_if(self.settings.as_ref().is_some_and(limits_tenants))
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
 
@@ -150,14 +141,6 @@ impl Commit<'_> {
         }
         self.put_object(key, queue);
         self.serve_whole_queue(key);
-    }
-
-    pub(super) fn count_for_rate_limit(&mut self, key: &ObjectKey) {
-        if self.queue(key).settings.rate_limit() > 0 {
-            let mut queue = self.queue(key).clone();
-            queue.count_delivery(self.m.stamp);
-            self.put_object(key, queue);
-        }
     }
 
     /// The queue of this name. Creates it if it does not exist.

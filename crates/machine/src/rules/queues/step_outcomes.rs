@@ -9,13 +9,15 @@
 //! cleanup's `settle` function or a person makes it, and every later attempt of the cleanup gets
 //! the same outcome. Only the step's own late result overrules "no effect", and that stops the
 //! cleanup.
+//!
+//! A cleanup can also read the values that were sent to its job.
 
 use tenure_wire::tenure::v1::{self, OnUnknown};
 
 use crate::commit::Commit;
 use crate::entry::command::{JobId, Receipt, RecordName};
 use crate::entry::reply::Rejection;
-use crate::entry::rule_error::{RuleError, ensure};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::entry::texts;
 use crate::release::Feature;
 use crate::rules::calls::Rule;
@@ -40,6 +42,10 @@ struct EndedStep<'a> {
 }
 
 impl Rule for v1::StepOutcomeRequest {
+    fn since(&self) -> u16 {
+        Feature::CleanupsOfWaits.version_if(self.wait)
+    }
+
     fn normalize(&mut self) -> Result<(), RuleError> {
         let Some(decision) = &mut self.decision else { return Ok(()) };
 
@@ -55,6 +61,7 @@ impl Rule for v1::StepOutcomeRequest {
         Receipt::new("id", &self.id, self.token)?;
 
         let Some(decision) = &self.decision else { return Ok(()) };
+        ensure(!self.wait, "decision", "a wait has no outcome to decide")?;
         decision.check().map_err(|error| error.within("decision."))
     }
 
@@ -68,6 +75,10 @@ impl Rule for v1::StepOutcomeRequest {
         commit.m.check_new_work()?;
 
         let receipt = Receipt::new("id", &self.id, self.token)?;
+        if self.wait {
+            return Ok(commit.received_value(&receipt, &self.name)?);
+        }
+
         let step = commit.ended_step(&receipt, &self.name)?;
         commit.record_doubt(&step)?;
         if let Some(decision) = &self.decision {
@@ -93,7 +104,43 @@ impl Rule for v1::StepOutcomeRequest {
     }
 }
 
+fn not_a_cleanup(receipt: &Receipt) -> RuleError {
+    RuleError::invalid("id", format!("job {} is not a cleanup", receipt.id))
+}
+
 impl Commit<'_> {
+    /// The value that was sent to the job before the cleanup with this receipt. That job is final,
+    /// so it takes no further values.
+    fn received_value(
+        &self,
+        receipt: &Receipt,
+        name: &str,
+    ) -> Result<v1::StepOutcomeReply, RuleError> {
+        let cleanup = self.continuing_job(receipt)?;
+        let ended = self.m.job_before_cleanup(self.txn.namespace, cleanup);
+        let (_, job) = ended.ok_or_else(|| not_a_cleanup(receipt))?;
+
+        let wait = job.wait_position(name).map(|at| &job.waits()[usize::from(at)]);
+        let is_step = job.has_step(name) && wait.is_none();
+        ensure(!is_step, "name", &format!("`{name}` is a step, not a wait"))?;
+        let is_sleep = wait.is_some_and(|wait| wait.timer.as_ref().is_some_and(|it| it.is_sleep));
+        ensure(!is_sleep, "name", &format!("`{name}` is a sleep, which receives nothing"))?;
+
+        let Some(value) = wait.and_then(|wait| wait.value.as_ref()) else {
+            return Ok(v1::StepOutcomeReply { outcome: "no-value".into(), ..Default::default() });
+        };
+        if value.text.len() < value.size as usize {
+            let reason = format!(
+                "only the start of the value `{name}` is left, because its job has ended before \
+                 cluster version 3"
+            );
+            return Err(RuleError::new(RuleErrorCode::ResultNotRetained, reason));
+        }
+
+        let value = value.text.to_string();
+        Ok(v1::StepOutcomeReply { outcome: "received".into(), value, ..Default::default() })
+    }
+
     /// Finds a step of the job before the cleanup with this receipt. Fails while the step runs.
     fn ended_step<'a>(
         &mut self,
@@ -101,14 +148,13 @@ impl Commit<'_> {
         name: &'a str,
     ) -> Result<EndedStep<'a>, Rejection> {
         let cleanup = self.continuing_job(receipt)?;
-        let not_a_cleanup =
-            || RuleError::invalid("id", format!("job {} is not a cleanup", receipt.id));
+        let not_a_cleanup = || not_a_cleanup(receipt);
         let ended = cleanup.ended_job().ok_or_else(not_a_cleanup)?.clone();
         let (job_key, job) =
             self.m.job_before_cleanup(self.txn.namespace, cleanup).ok_or_else(not_a_cleanup)?;
 
-        let is_wait = job.waits().iter().any(|wait| *wait.name == *name && wait.timer.is_some());
-        ensure(!is_wait || job.has_step(name), "name", &format!("`{name}` is a wait, not a step"))?;
+        let is_wait = job.has_begun_wait(name) && !job.has_step(name);
+        ensure(!is_wait, "name", &format!("`{name}` is a wait, not a step: use `received`"))?;
 
         let record_name =
             self.m.record_name_of_step(&job_key, job, name).ok_or_else(not_a_cleanup)?;

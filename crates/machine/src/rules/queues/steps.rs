@@ -28,19 +28,19 @@ use crate::rules::queues::finish::fenced;
 use crate::rules::reads::QueryContext;
 use crate::state::Machine;
 use crate::tables::schema::{
-    AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord,
-    PauseCause, RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepOwner, StepSummary,
+    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, NewWork,
+    ObjectKey, OpenRecord, PauseCause, RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepOwner,
+    StepSummary,
 };
-use crate::types::Revision;
 
 /// The retention of a step that belongs to a job: the longest that a record can have.
 pub(super) const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
 /// The note of a step's record, up to the id of its job. It is only for people: anyone can write
 /// such a note.
 pub(super) const NOTE_START: &str = "a step of job ";
-/// The limit for a job's steps, waits and sleeps together.
-const NAMES_MAX: usize = 100;
-const NAME_BYTES_MAX: usize = 128;
+/// The limit for a job's steps, waits, sleeps and patches together.
+pub(super) const NAMES_MAX: usize = 100;
+pub(super) const NAME_BYTES_MAX: usize = 128;
 /// How much of a stored failure's message a job shows.
 const ERROR_BYTES_MAX: usize = 256;
 /// Marks a step that was decided without a value.
@@ -66,6 +66,7 @@ pub(in crate::rules) fn check_ordinary_scope(scope: &str) -> Result<(), RuleErro
 pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
     if begin.job_id.is_empty() {
         ensure(!begin.inserted, "inserted", "only a step of a job can be marked as inserted")?;
+        ensure(begin.under_lock.is_empty(), "under_lock", "only a step of a job can name a lock")?;
         return check_ordinary_scope(&begin.scope);
     }
     let is_name = is_step_name(step_name(&begin.key));
@@ -73,6 +74,23 @@ pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
     // Its delivery could end during the wait.
     ensure(begin.wait_ms == 0, "wait_ms", "a step cannot wait: release its job instead")?;
     Receipt::new("job_id", &begin.job_id, begin.job_token).map(drop)
+}
+
+/// Refuses a new step under a lock of its handler. Refusing a later step instead would leave the
+/// work half done, such as a payment without its debit.
+fn check_not_under_lock(name: &str, lock: &str) -> Result<(), RuleError> {
+    if lock.is_empty() {
+        return Ok(());
+    }
+    let lock = &lock[..lock.floor_char_boundary(NAME_BYTES_MAX)];
+    let reason = format!(
+        "the step `{name}` would begin under the lock `{lock}`, but an error or a crash releases \
+         that lock between two steps, and lets another job in. Take the lock inside the step, as \
+         in `job.step(\"{name}\", work)` with a `work` that locks `{lock}`. To keep other jobs out \
+         for several steps, enqueue them with the same `group`. If a gap does no harm, give the \
+         lock the option `around_steps`"
+    );
+    Err(RuleError::invalid("under_lock", reason))
 }
 
 /// Keeps a handler from taking a decision without a value for an empty value, such as "sold out".
@@ -94,8 +112,9 @@ pub(in crate::rules) fn lacks_value(step: &DoneRecord) -> bool {
 }
 
 impl Job {
-    pub(super) fn steps(&self) -> Option<&JobSteps> {
-        self.options.as_ref()?.steps.as_deref()
+    pub(super) fn steps_mut(&mut self) -> &mut JobSteps {
+        let options = self.options.as_mut().map(Arc::make_mut);
+        options.and_then(|options| options.steps.as_deref_mut()).expect("the job has steps")
     }
 
     pub(in crate::rules) fn step_count(&self) -> usize {
@@ -110,11 +129,15 @@ impl Job {
     }
 
     pub(super) fn has_step(&self, name: &str) -> bool {
-        self.steps().is_some_and(|steps| steps.names.iter().any(|known| **known == *name))
+        self.step_position(name).is_some()
+    }
+
+    pub(super) fn step_position(&self, name: &str) -> Option<u8> {
+        self.steps()?.names.iter().position(|known| **known == *name).map(|at| at as u8)
     }
 
     pub(super) fn check_name_limit(&self, field: &str, id: JobId) -> Result<(), RuleError> {
-        if self.step_count() + self.waits().len() < NAMES_MAX {
+        if self.step_count() + self.waits().len() + self.patches().len() < NAMES_MAX {
             return Ok(());
         }
         let reason = format!(
@@ -130,18 +153,24 @@ impl Job {
         }
     }
 
-    pub(super) fn add_step(&mut self, scope: &str, name: &str) {
+    /// Returns the position of the new step.
+    pub(super) fn add_step(&mut self, scope: &str, name: &str) -> u8 {
+        let names = &mut self.ensure_steps(scope).names;
+        names.push(name.into());
+        names.len() as u8 - 1
+    }
+
+    pub(super) fn ensure_steps(&mut self, scope: &str) -> &mut JobSteps {
         let options = Arc::make_mut(self.options.get_or_insert_default());
-        let steps = options.steps.get_or_insert_with(|| {
-            Box::new(JobSteps {
-                scope: scope.into(),
-                names: Vec::new(),
-                awaited_by: Revision(0),
-                optional: Vec::new(),
-                change: None,
-            })
-        });
-        steps.names.push(name.into());
+        let new = || Box::new(JobSteps { scope: scope.into(), ..JobSteps::default() });
+        options.steps.get_or_insert_with(new)
+    }
+
+    fn reach_step(&mut self, step: u8, begin: &Begin, is_new: bool, machine: &Machine) {
+        if begin.inserted {
+            self.make_step_optional(step);
+        }
+        self.reach(Checkpoint::Step(step), is_new && !begin.inserted, machine);
     }
 }
 
@@ -332,20 +361,31 @@ impl Commit<'_> {
         let record_key = self.object_key::<IdempotencyRecord>(&record_name.object_name());
         let note = format!("{NOTE_START}{id}");
 
-        if job.has_step(name) {
+        if let Some(step) = job.step_position(name) {
+            // After a rollback, another step may have done what this one never did.
+            let is_new = self.m.has(Feature::Patches) && self.has_yet_to_run(&record_key);
+            if is_new && !begin.inserted {
+                self.check_steps_are_replayed(id, &job, NewWork::Step, name)?;
+            }
+
             // The job runs again, so the step's policy applies again.
             if self.object(&record_key).and_then(open).is_some_and(OpenRecord::is_abandoned_retry) {
                 self.set_step_phase(&record_key, AttemptPhase::Abandoned);
             }
 
             // A handler can go on after a refusal, such as that of a value that was not stored.
-            if job.mark_reached(name, begin.inserted) {
+            let before = job.clone();
+            job.reach_step(step, begin, is_new, self.m);
+            if job != before {
                 self.put_object(&id.key(self.txn.namespace), job);
                 self.keeps_changes = self.alone;
             }
         } else {
             job.check_name_limit("key", id)?;
-            self.check_steps_are_replayed(id, &job, begin)?;
+            if !begin.inserted {
+                self.check_steps_are_replayed(id, &job, NewWork::Step, name)?;
+            }
+            check_not_under_lock(name, &begin.under_lock)?;
 
             // An earlier job with the same key may have left this step behind. It must end first,
             // but its result is not this job's.
@@ -356,10 +396,8 @@ impl Commit<'_> {
                 self.remove_object(&record_key);
             }
 
-            job.add_step(&begin.scope, name);
-            if begin.inserted {
-                job.mark_reached(name, true);
-            }
+            let step = job.add_step(&begin.scope, name);
+            job.reach_step(step, begin, true, self.m);
             self.put_object(&id.key(self.txn.namespace), job);
         }
 
@@ -370,6 +408,15 @@ impl Commit<'_> {
             key_retention_ms: 0,
             ..begin.clone()
         })
+    }
+
+    /// Whether every attempt of a step has done nothing. That excludes a step which an operator has
+    /// deleted, so that it runs again.
+    fn has_yet_to_run(&self, key: &ObjectKey) -> bool {
+        match self.object::<IdempotencyRecord>(key) {
+            Some(step) => open(step).is_some() && !self.m.may_have_had_effect(step),
+            None => self.object::<RecordTombstone>(&key.sibling::<RecordTombstone>()).is_none(),
+        }
     }
 
     /// The job that a step names. Fails unless the caller has its current delivery, and the scope

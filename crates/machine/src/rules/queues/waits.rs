@@ -3,7 +3,7 @@
 //! A wait has two halves, which may come in either order. The handler starts its *timer*, and a
 //! sender supplies its *value*. A value that arrives before the deadline wins, and a later one is
 //! refused, so every attempt of the job gets the same outcome. A sleep is a wait that ignores
-//! values.
+//! values. It may end at a time of day, and then follows that clock.
 //!
 //! A worker whose wait is pending *suspends* the job: it releases it until one of its pending waits
 //! ends. The release looks at the waits again, so a value that arrives just before it is not
@@ -14,8 +14,9 @@
 //! dead, because its sender was promised that the value counts.
 //!
 //! Waits have no worker and no unknown outcome, so they are stored in the job, and not as
-//! idempotency records. When the job ends, a value that was read shrinks to its start and its
-//! digest, which still identifies a repeat. An unread value stays whole, for a person to see.
+//! idempotency records. When the job and its cleanup have ended, a value that was read shrinks to
+//! its start and its digest, which still identifies a repeat. An unread value stays whole, for a
+//! person to see.
 
 use std::sync::Arc;
 
@@ -28,15 +29,22 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::entry::texts;
 use crate::release::Feature;
 use crate::rules::calls::Rule;
-use crate::rules::queues::job::{DELAY_MAX_MS, PAYLOAD_START_BYTES};
+use crate::rules::queues::job::{DAY_MS, PAYLOAD_START_BYTES};
 use crate::rules::queues::selector::JobSelector;
 use crate::rules::queues::steps::is_step_name;
 use crate::rules::reads::QueryContext;
+use crate::state::Machine;
 use crate::tables::memory::Tier;
 use crate::tables::record_index::short_hash;
-use crate::tables::schema::{DroppedValue, Job, JobWait, PauseCause, SentValue, WaitTimer};
-use crate::types::{Age, LogTime, Revision};
+use crate::tables::schema::{
+    Checkpoint, DroppedValue, Job, JobWait, NewWork, PauseCause, SentValue, WaitTimer,
+};
+use crate::types::{Age, LogTime, Revision, WallTime};
 
+/// The longest wait: ten years, with their leap days.
+const WAIT_MAX_MS: u64 = 3_653 * DAY_MS;
+/// The longest wait before cluster version 3.
+const SHORT_WAIT_MAX_MS: u64 = 366 * DAY_MS;
 const VALUE_BYTES_MAX: usize = 256 << 10;
 /// The limit for all values of one job, which are stored and read together.
 const JOB_VALUE_BYTES_MAX: usize = 1 << 20;
@@ -47,39 +55,62 @@ fn check_name(name: &str) -> Result<(), RuleError> {
     ensure(is_step_name(name), "name", "the name of a wait must have 1 to 128 bytes, and no comma")
 }
 
+/// A moment, on both clocks that a timer may follow.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    age: Age,
+    wall: WallTime,
+}
+
+impl Machine {
+    pub(super) fn moment(&self) -> Moment {
+        Moment { age: self.age(), wall: self.wall }
+    }
+}
+
 // ---- The handler's half ----
 
 impl Rule for v1::JobWaitRequest {
+    fn since(&self) -> u16 {
+        let is_long = self.timeout_ms > SHORT_WAIT_MAX_MS || self.until_unix_ms.is_some();
+        Feature::LongWaits.version_if(is_long)
+    }
+
     fn clear_newer_fields(&mut self, cluster_version: u16) {
         Feature::ResumeOnlyWaits.clear_unless_in(cluster_version, &mut self.resume_only);
     }
 
     fn check(&self) -> Result<(), RuleError> {
         check_name(&self.name)?;
-        ensure(self.timeout_ms <= DELAY_MAX_MS, "timeout_ms", "a job can wait at most 366 days")?;
+        ensure(self.timeout_ms <= WAIT_MAX_MS, "timeout_ms", "a job can wait at most ten years")?;
+
+        let has_one_end = self.until_unix_ms.is_none() || (self.sleep && self.timeout_ms == 0);
+        ensure(has_one_end, "until_unix_ms", "it needs `sleep`, and replaces `timeout_ms`")?;
         Receipt::new("id", &self.id, self.token).map(drop)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobWaitReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
         let mut job = commit.continuing_job(&receipt)?.clone();
-        let now = commit.m.age();
-
-        let has_begun = |wait: &JobWait| *wait.name == *self.name && wait.timer.is_some();
-        if self.resume_only && !job.waits().iter().any(has_begun) {
-            return Ok(v1::JobWaitReply { state: "not-begun".into(), ..Default::default() });
-        }
+        let now = commit.m.moment();
 
         // Only the first call starts the timer, so a replay does not extend it.
-        let wait = job.find_or_add_wait(receipt.id, &self.name)?;
-        let timer = wait.timer.get_or_insert(WaitTimer {
-            began: commit.m.stamp,
-            deadline: now.plus(self.timeout_ms),
-            is_sleep: self.sleep,
-            has_fired: false,
-            pending_for: Revision(0),
-            has_suspended: false,
-        });
+        let is_new = !job.has_begun_wait(&self.name);
+        if is_new {
+            if self.resume_only {
+                return Ok(v1::JobWaitReply { state: "not-begun".into(), ..Default::default() });
+            }
+            if commit.m.has(Feature::Patches) {
+                commit.check_steps_are_replayed(receipt.id, &job, NewWork::Wait, &self.name)?;
+            }
+            let timer = WaitTimer::new(self, commit.m)?;
+            job.find_or_add_wait(receipt.id, &self.name)?.timer = Some(timer);
+        }
+
+        let position = job.wait_position(&self.name).expect("it has begun");
+        job.reach(Checkpoint::Wait(position), is_new, commit.m);
+        let wait = &mut job.waits_mut()[usize::from(position)];
+        let timer = wait.timer.as_mut().expect("it has begun");
 
         let mut reply = v1::JobWaitReply::default();
         match &mut wait.value {
@@ -141,7 +172,7 @@ impl Rule for v1::JobSendRequest {
             arrived_age: commit.m.age(),
             is_read: false,
         };
-        if let Some(outcome) = job.reason_to_drop(&self.name, &value) {
+        if let Some(outcome) = job.reason_to_drop(&self.name, &value, commit.m.moment()) {
             let state = job.state.name();
             if outcome != "repeat" {
                 commit.show_dropped_value(id, job, self, outcome == "too-late");
@@ -194,7 +225,7 @@ impl Commit<'_> {
 
 impl Job {
     /// Why a value is not stored, as its sender learns it. `None` if it is welcome.
-    fn reason_to_drop(&self, name: &str, value: &SentValue) -> Option<&'static str> {
+    fn reason_to_drop(&self, name: &str, value: &SentValue, now: Moment) -> Option<&'static str> {
         let wait = self.waits().iter().find(|wait| *wait.name == *name);
         if let Some(first) = wait.and_then(|wait| wait.value.as_ref()) {
             return Some(if first.digest == value.digest { "repeat" } else { "conflict" });
@@ -207,7 +238,7 @@ impl Job {
 
         match wait.and_then(|wait| wait.timer.as_ref()) {
             Some(timer) if timer.is_sleep => Some("conflict"),
-            Some(timer) if timer.is_over(value.arrived_age) => Some("too-late"),
+            Some(timer) if timer.is_over(now) => Some("too-late"),
             None if self.has_step(name) => Some("conflict"),
             _ => None,
         }
@@ -224,9 +255,17 @@ impl Job {
         Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", JOB_VALUE_BYTES_MAX))
     }
 
+    pub(super) fn wait_position(&self, name: &str) -> Option<u8> {
+        self.waits().iter().position(|wait| *wait.name == *name).map(|at| at as u8)
+    }
+
+    pub(super) fn has_begun_wait(&self, name: &str) -> bool {
+        self.waits().iter().any(|wait| *wait.name == *name && wait.timer.is_some())
+    }
+
     fn find_or_add_wait(&mut self, id: JobId, name: &str) -> Result<&mut JobWait, RuleError> {
-        if let Some(position) = self.waits().iter().position(|wait| *wait.name == *name) {
-            return Ok(&mut self.waits_mut()[position]);
+        if let Some(position) = self.wait_position(name) {
+            return Ok(&mut self.waits_mut()[usize::from(position)]);
         }
         self.check_name_limit("name", id)?;
 
@@ -263,7 +302,7 @@ impl Job {
     }
 
     /// The pause until the first awaited wait ends. `None` if the delivery has met no pending wait.
-    pub(super) fn suspension(&self, now: Age) -> Option<Suspension> {
+    pub(super) fn suspension(&self, now: Moment) -> Option<Suspension> {
         let delays = self.awaited().map(|(wait, timer)| {
             let has_value = wait.value.is_some() && !timer.is_sleep;
             if has_value { 0 } else { timer.remaining_ms(now) }
@@ -303,7 +342,7 @@ impl Job {
 
     /// Lets the time of an awaited wait run out now: the one with this name, or else the earliest
     /// sleep.
-    pub(super) fn fire_timer(&mut self, name: Option<&str>, now: Age) {
+    pub(super) fn fire_timer(&mut self, name: Option<&str>, now: Moment) {
         let token = self.token;
         let is_named = |wait: &&mut JobWait| name.is_none_or(|name| *wait.name == *name);
         let timers = self.waits_mut().iter_mut().filter(is_named).flat_map(|wait| &mut wait.timer);
@@ -311,20 +350,22 @@ impl Job {
         let awaited = awaited.filter(|timer| name.is_some() || timer.is_sleep);
 
         if let Some(timer) = awaited.min_by_key(|timer| timer.deadline) {
-            timer.deadline = timer.deadline.min(now);
+            timer.deadline = timer.deadline.min(now.age);
             timer.has_fired = true;
         }
     }
 
-    /// Reduces the waits of a job that will never run again to what senders and people still need.
-    pub(super) fn close_waits(&mut self, now: Age) {
-        for wait in self.waits_mut() {
-            if let Some(timer) = &mut wait.timer {
-                timer.has_fired = timer.is_over(now);
-            }
-            if let Some(value) = &mut wait.value {
-                value.text = value.shown_text().into();
-            }
+    /// Stops the timers of a job that will never run again.
+    pub(super) fn close_waits(&mut self, now: Moment) {
+        for timer in self.waits_mut().iter_mut().flat_map(|wait| &mut wait.timer) {
+            timer.has_fired = timer.is_over(now);
+        }
+    }
+
+    /// Reduces the values to what senders and people still need.
+    pub(super) fn truncate_values(&mut self) {
+        for value in self.waits_mut().iter_mut().flat_map(|wait| &mut wait.value) {
+            value.text = value.shown_text().into();
         }
     }
 }
@@ -338,11 +379,33 @@ impl JobWait {
 }
 
 impl WaitTimer {
-    fn remaining_ms(&self, now: Age) -> u64 {
-        if self.has_fired { 0 } else { self.deadline.0.saturating_sub(now.0) }
+    fn new(request: &v1::JobWaitRequest, machine: &Machine) -> Result<Self, RuleError> {
+        let until = request.until_unix_ms.map(WallTime);
+        let ahead_ms = until.map_or(request.timeout_ms, |at| at.0.saturating_sub(machine.wall.0));
+        let reason = "a job can sleep until at most ten years from now";
+        ensure(ahead_ms <= WAIT_MAX_MS, "until_unix_ms", reason)?;
+
+        Ok(Self {
+            began: machine.stamp,
+            deadline: machine.age().plus(ahead_ms),
+            until,
+            is_sleep: request.sleep,
+            has_fired: false,
+            pending_for: Revision(0),
+            has_suspended: false,
+            is_optional: false,
+        })
     }
 
-    fn is_over(&self, now: Age) -> bool {
+    fn remaining_ms(&self, now: Moment) -> u64 {
+        match self.until {
+            _ if self.has_fired => 0,
+            Some(until) => until.0.saturating_sub(now.wall.0),
+            None => self.deadline.0.saturating_sub(now.age.0),
+        }
+    }
+
+    fn is_over(&self, now: Moment) -> bool {
         self.remaining_ms(now) == 0
     }
 
@@ -390,7 +453,7 @@ impl Job {
     /// A wait as the API shows it. Its state comes from its value if it has one, and otherwise from
     /// its timer.
     fn wait_message(&self, wait: &JobWait, view: &QueryContext<'_>) -> v1::JobWait {
-        let now = view.machine.age().plus(view.idle_ms);
+        let now = Moment { age: view.machine.age().plus(view.idle_ms), wall: view.wall };
         let ms_since = |time: LogTime| view.ms_ago(time);
         let mut message = v1::JobWait { name: wait.name.to_string(), ..Default::default() };
 
@@ -405,7 +468,7 @@ impl Job {
                 _ if timer.is_over(now) => {
                     // The begin lacks the outages of cluster version 1, so the deadline could
                     // appear to come before it.
-                    let since_deadline = now.0.saturating_sub(timer.deadline.0);
+                    let since_deadline = now.age.0.saturating_sub(timer.deadline.0);
                     message.state = timer.final_state().into();
                     message.ended_ms = Some(since_deadline.min(ms_since(timer.began)));
                 }

@@ -67,6 +67,26 @@ coded_struct! {
         pub(crate) used_records: Option<UsedRecords>,
         /// The token of the last delivery in which a `once` came too late to repeat its work.
         pub(crate) refused_delivery: Option<Revision>,
+        /// How far the handler has got in any attempt: see `rules/queues/patches.rs`.
+        pub(crate) furthest: Option<Checkpoint>,
+        pub(crate) patches: Vec<Patch>,
+    }
+}
+
+coded_enum! {
+    /// A step or a wait of a job, by its position in the job's list of those.
+    #[derive(Copy, Eq)]
+    pub(crate) enum Checkpoint as "a checkpoint of a job" {
+        Step(u8) = 1,
+        Wait(u8) = 2,
+    }
+}
+
+coded_struct! {
+    /// The decision whether a job takes the code that a deployment has added.
+    pub(crate) struct Patch as "a patch of a job" {
+        pub(crate) name: Box<str>,
+        pub(crate) is_applied: bool,
     }
 }
 
@@ -164,6 +184,7 @@ pub(crate) fn is_step(record: &ObjectKey) -> bool {
 
 coded_struct! {
     /// The steps that a job has begun: see `rules/queues/steps.rs`.
+    #[derive(Default)]
     pub(crate) struct JobSteps as "the steps of a job" {
         /// It is stored because a redrive can move the job to another queue.
         pub(crate) scope: Box<str>,
@@ -177,16 +198,41 @@ coded_struct! {
         /// The last change of the handler that has stopped the job.
         pub(crate) change: Option<Box<StepChange>>,
     }
+    since version 3 {
+        /// How many steps had an outcome when the last delivery ended. This and the next two fields
+        /// belong to `rules/queues/progress.rs`.
+        pub(crate) finished: u8,
+        /// How many of the job's attempts do not count, because they have finished a step.
+        pub(crate) uncounted_attempts: u8,
+        /// Whether the job has a time to live, and none of its steps may have had an effect.
+        pub(crate) can_expire: bool,
+    }
 }
 
 coded_struct! {
-    /// A new step that was refused: see `rules/queues/step_changes.rs`.
+    /// New work that was refused: see `rules/queues/step_changes.rs`.
     pub(crate) struct StepChange as "a change of steps" {
         /// The token of the delivery that has tried to begin it.
         pub(crate) token: Revision,
-        pub(crate) new_step: Box<str>,
+        /// The name of the step or the wait, or the scope of the `once`.
+        pub(crate) name: Box<str>,
         /// The positions of the steps that this delivery had skipped.
         pub(crate) skipped: Vec<u8>,
+    }
+    since version 3 {
+        pub(crate) kind: NewWork,
+        pub(crate) skipped_waits: Vec<u8>,
+    }
+}
+
+coded_enum! {
+    /// What a changed handler can begin.
+    #[derive(Copy, Default, Eq)]
+    pub(crate) enum NewWork as "a kind of new work" {
+        #[default]
+        Step = 1,
+        Wait = 2,
+        Once = 3,
     }
 }
 
@@ -213,6 +259,12 @@ coded_struct! {
         pub(crate) pending_for: Revision,
         /// Whether the job has been suspended for this wait.
         pub(crate) has_suspended: bool,
+    }
+    since version 3 {
+        /// The time of day at which a sleep ends. `deadline` is then only an estimate.
+        pub(crate) until: Option<WallTime>,
+        /// Whether an operator has allowed the handler to skip this wait.
+        pub(crate) is_optional: bool,
     }
 }
 
@@ -258,6 +310,12 @@ coded_struct! {
         pub(crate) cancel_reason: Box<str>,
         /// The positions of the job's earlier steps that this delivery has not reached.
         pub(crate) unreplayed: Vec<u8>,
+    }
+    since version 3 {
+        /// Likewise for the waits that have begun.
+        pub(crate) unreplayed_waits: Vec<u8>,
+        /// Whether this delivery has yet to reach the job's furthest checkpoint.
+        pub(crate) is_behind: bool,
     }
 }
 
@@ -584,6 +642,10 @@ impl Job {
         self.options.as_ref().map_or(&[], |options| &options.waits)
     }
 
+    pub(crate) fn patches(&self) -> &[Patch] {
+        self.options.as_ref().map_or(&[], |options| &options.patches)
+    }
+
     pub(crate) fn cleanup_link(&self) -> Option<&CleanupLink> {
         self.options.as_ref()?.cleanup.as_ref()
     }
@@ -620,14 +682,13 @@ impl Job {
             return self.open_cleanup().is_some();
         }
 
-        let has_progress = self.has_steps() || !self.waits().is_empty();
+        let has_progress = self.steps().is_some() || !self.waits().is_empty();
         (self.token != Revision(0) && has_progress) || self.ended_job().is_some()
     }
 
     /// The change of its handler's steps that the newest delivery has met.
     pub(crate) fn step_change(&self) -> Option<&StepChange> {
-        let steps = self.options.as_ref()?.steps.as_ref()?;
-        steps.change.as_deref().filter(|change| change.token == self.token)
+        self.steps()?.change.as_deref().filter(|change| change.token == self.token)
     }
 
     /// Whether the job waits because its handler's steps have changed.
@@ -635,8 +696,27 @@ impl Job {
         self.state.index() == NEEDS_DECISION && self.step_change().is_some()
     }
 
-    fn has_steps(&self) -> bool {
-        self.options.as_ref().is_some_and(|options| options.steps.is_some())
+    pub(crate) fn steps(&self) -> Option<&JobSteps> {
+        self.options.as_ref()?.steps.as_deref()
+    }
+
+    pub(crate) fn uncounted_attempts(&self) -> u32 {
+        self.steps().map_or(0, |steps| steps.uncounted_attempts.into())
+    }
+
+    /// The attempts that count towards the job's limit and its backoff, including a running one.
+    pub(crate) fn counted_attempts(&self) -> u32 {
+        self.attempt.saturating_sub(self.uncounted_attempts())
+    }
+
+    /// The time of day until which the job sleeps, if its handler has named one.
+    pub(crate) fn wake_time(&self) -> Option<WallTime> {
+        if self.state.index() != SLEEPING {
+            return None;
+        }
+        let timers = self.waits().iter().flat_map(|wait| &wait.timer);
+        let mut awaited = timers.filter(|timer| timer.pending_for == self.token);
+        awaited.find_map(|timer| timer.until)
     }
 
     pub(crate) fn waits_mut(&mut self) -> &mut [JobWait] {
@@ -671,12 +751,13 @@ impl Job {
         }
     }
 
-    /// The time from which no attempt may begin. A job that has begun a step or a wait has none,
-    /// because it must be able to finish or undo its work.
+    /// The time from which no attempt may begin. A job has none once a step may have had an
+    /// effect or a wait has begun, because it must be able to finish or undo its work.
     pub(crate) fn end_of_life(&self) -> Option<Age> {
         let ttl_ms = self.options.as_ref().map(|options| options.ttl_ms).filter(|ms| *ms > 0)?;
-        let has_begun = self.has_steps() || self.waits().iter().any(|wait| wait.timer.is_some());
-        (!has_begun).then(|| self.enqueued_age.plus(ttl_ms))
+        let has_effect = self.steps().is_some_and(|steps| !steps.can_expire);
+        let has_waited = self.waits().iter().any(|wait| wait.timer.is_some());
+        (!has_effect && !has_waited).then(|| self.enqueued_age.plus(ttl_ms))
     }
 
     /// When the job becomes a dead letter, unless it is delivered before.
@@ -740,7 +821,8 @@ const WAIT_BYTES: usize = 144;
 pub(crate) const PAST_BYTES: usize = 96;
 const STEP_SUMMARY_BYTES: usize = 80;
 const DROPPED_VALUE_BYTES: usize = 80;
-/// The size of a `StepChange` without the name of the new step.
+const PATCH_BYTES: usize = 48;
+/// The size of a `StepChange` without its name.
 const STEP_CHANGE_BYTES: usize = 96;
 /// The size of a job's result for which a delivery has memory reserved.
 pub(crate) const JOB_RESULT_RESERVED_BYTES: usize = 512;
@@ -778,13 +860,15 @@ impl JobOptions {
         };
         let dropped: usize = self.dropped_values.iter().map(DroppedValue::bytes).sum();
         let change = self.steps.as_ref().and_then(|steps| steps.change.as_ref());
-        let change = change.map_or(0, |change| STEP_CHANGE_BYTES + change.new_step.len());
+        let change = change.map_or(0, |change| STEP_CHANGE_BYTES + change.name.len());
         // A parent that does not succeed leaves a tombstone, and its end is never refused.
         let parent_key = self.key.as_ref().filter(|_| self.child_retention_ms > 0);
         let tombstone = parent_key.map_or(0, |key| key.bytes(true) as usize);
 
-        let of_version_2 = dropped + change + tombstone;
-        OPTIONS_BYTES + names + headers + trace + steps + waits + cleanup + of_version_2
+        let patches: usize = self.patches.iter().map(|patch| PATCH_BYTES + patch.name.len()).sum();
+
+        let of_later_versions = dropped + change + tombstone + patches;
+        OPTIONS_BYTES + names + headers + trace + steps + waits + cleanup + of_later_versions
     }
 }
 
@@ -829,6 +913,7 @@ impl Tracked for Job {
 
     fn due_age(&self) -> Option<Age> {
         let later = match &self.state {
+            _ if self.wake_time().is_some() => None,
             JobState::Scheduled(DueTime::After(age)) | JobState::Paused { until: age, .. } => {
                 Some(*age)
             }
@@ -840,7 +925,7 @@ impl Tracked for Job {
     fn due_time(&self) -> Option<WallTime> {
         match &self.state {
             JobState::Scheduled(DueTime::At(moment)) => Some(*moment),
-            _ => None,
+            _ => self.wake_time(),
         }
     }
 

@@ -176,6 +176,7 @@ kinds! {
     RowChange = b'W', 38, No;
     StoredSum = b'Z', 39, No;
     Crash = b'X', 40, No;
+    TenantRate = b'Q', 41, No;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {

@@ -2,8 +2,9 @@
 
 use tenure_wire::tenure::v1;
 
-use super::Tracked;
+use super::{INDEXED_BYTES, ObjectKey, Tracked};
 use crate::entry::coded::coded_struct;
+use crate::entry::rule_error::text;
 use crate::types::*;
 
 coded_struct! {
@@ -56,5 +57,63 @@ impl Tracked for Queue {
 
     fn deadline(&self) -> Option<LogTime> {
         self.tripped.into_iter().chain(self.throttled).min()
+    }
+}
+
+/// The period of `tenant_rate_limit`, unless the queue sets one.
+const TENANT_RATE_PERIOD_MS: u64 = 1_000;
+
+impl Queue {
+    pub(crate) fn tenant_rate(&self) -> Option<Rate> {
+        let period_ms = self.settings.tenant_rate_period_ms.unwrap_or(TENANT_RATE_PERIOD_MS);
+        self.settings.tenant_rate_limit.map(|limit| Rate { limit, period_ms })
+    }
+}
+
+coded_struct! {
+    /// How many deliveries may begin in a period.
+    #[derive(Copy, Eq)]
+    pub(crate) struct Rate as "a rate" {
+        pub(crate) limit: u64,
+        pub(crate) period_ms: u64,
+    }
+}
+
+coded_struct! {
+    /// The recent deliveries of one tenant of a queue: see `rules/queues/rates.rs`.
+    #[derive(Copy)]
+    pub struct TenantRate as "the rate of a tenant" {
+        /// The queue's setting at the last delivery. This object only counts while that holds.
+        pub(crate) rate: Rate,
+        /// These two are as in [`Queue`].
+        pub(crate) next_delivery_us: u64,
+        pub(crate) throttled: Option<LogTime>,
+    }
+}
+
+impl TenantRate {
+    pub(crate) fn key(namespace: NamespaceId, queue: u64, tenant: &str) -> ObjectKey {
+        ObjectKey::of::<Self>(namespace, &[&queue.to_be_bytes(), tenant.as_bytes()].concat())
+    }
+
+    /// The number of the queue, and the tenant.
+    pub(crate) fn split_key(key: &ObjectKey) -> (u64, String) {
+        let (queue, tenant) = key.name().split_first_chunk().unwrap_or((&[0; 8], &[]));
+        (u64::from_be_bytes(*queue), text(tenant))
+    }
+
+    pub(crate) fn next_delivery(&self) -> LogTime {
+        LogTime(self.next_delivery_us.div_ceil(1_000))
+    }
+}
+
+impl Tracked for TenantRate {
+    fn bytes(&self) -> u64 {
+        // The second half is for the entry in the index of throttled tenants.
+        64 + 2 * INDEXED_BYTES
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.throttled.unwrap_or(self.next_delivery()))
     }
 }
