@@ -243,6 +243,9 @@ fn hint_for(error: &Error) -> Option<String> {
                 "nothing was changed; `tenure status` shows which disk is full, and how much space \
                  it needs"
             }
+            Code::Mismatch if problem.facts.contains_key("job") => {
+                "--keep-first returns that job, whatever its payload"
+            }
             Code::Mismatch if problem.facts.contains_key("asked_permits") => {
                 "request the same mode as its holders, or wait until the lock is free and has no \
                  waiters"

@@ -532,6 +532,8 @@ impl Driver {
                     rate_limit,
                     rate_period_ms,
                     tenant_in_flight: args["tenant_in_flight"].as_u64(),
+                    tenant_rate_limit: args["tenant_rate_limit"].as_u64(),
+                    tenant_rate_period_ms: args["tenant_rate_period_ms"].as_u64(),
                     cleanup: args["cleanup"].as_str().map(str::to_owned),
                     ..Default::default()
                 };
@@ -776,6 +778,8 @@ fn job_of(args: &Value) -> Result<NewJob, Failure> {
             ("on_duplicate", "replace") => job.on_duplicate(OnDuplicate::ReplacePayload),
             ("on_duplicate", "return") => job.on_duplicate(OnDuplicate::ReturnExisting),
             ("on_duplicate", "error") => job.on_duplicate(OnDuplicate::Error),
+            ("on_duplicate", "first") => job.on_duplicate(OnDuplicate::KeepFirst),
+            ("key", key) => job.key(key),
             ("at_unix_ms", _) => job.at(UNIX_EPOCH + time),
             ("priority", _) => job.priority(number.try_into()?),
             ("group", group) => job.group(group),
@@ -811,7 +815,10 @@ fn work(client: &Client, args: &Value) -> Worker {
             }
             let handler = Handler { client: client.clone(), job: job.clone() };
             let steps = match args["lock"].as_str() {
-                Some(lock) => handler.run_locked(lock, &args["steps"]).await,
+                Some(lock) => {
+                    let entry = json!({"steps": args["steps"], "around_steps": true});
+                    handler.run_locked(lock, &entry).await
+                }
                 None => handler.run(&args["steps"]).await,
             };
             let values = match steps {
@@ -908,8 +915,12 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
             let handlers: Value = serde_json::from_str(&payload)?;
             let handler = if job.ended().is_some() { &handlers["cleanup"] } else { &handlers };
 
-            step_work(&client, &handler["effect"], job.effect_key()).await?;
-            match (Handler { client, job }).run(&handler["steps"]).await {
+            let response = step_work(&client, &handler["effect"], job.effect_key()).await?;
+            let steps = match handler["versions"].as_array() {
+                Some(versions) => &versions[response.parse::<usize>()?],
+                None => &handler["steps"],
+            };
+            match (Handler { client, job }).run(steps).await {
                 Err(error) if error.is::<Undone>() => Ok(json!("declined")),
                 values => values.map(Value::from),
             }
@@ -963,7 +974,15 @@ impl Handler {
             return Ok(self.run_or_undo(&entry["try"], &entry["undo"]).await?.into());
         }
         if let Some(lock) = entry["locked"].as_str() {
-            return Ok(self.run_locked(lock, &entry["steps"]).boxed().await?.into());
+            return Ok(self.run_locked(lock, entry).boxed().await?.into());
+        }
+        if let Some(patch) = entry["patched"].as_str() {
+            let branch = if self.job.patched(patch).boxed().await? { "then" } else { "otherwise" };
+            return Ok(self.run(&entry[branch]).await?.into());
+        }
+        if let Some(wait) = entry["received"].as_str() {
+            let ended = self.job.ended().ok_or("not a cleanup")?;
+            return Ok(ended.received_json(wait).boxed().await?.unwrap_or(json!("nothing")));
         }
         if entry["outcome"].is_string() {
             return self.branch_on_outcome(entry).boxed().await;
@@ -974,6 +993,11 @@ impl Handler {
 
         if let Some(ms) = entry["pause_ms"].as_u64() {
             sleep(Duration::from_millis(ms)).await;
+        } else if let Some(names) = entry["retire"].as_array() {
+            let names: Vec<&str> = names.iter().map(name).collect();
+            self.job.retire(names).boxed().await?;
+        } else if let Some(steps) = entry["ignore"].as_array() {
+            self.job.ended().ok_or("not a cleanup")?.ignore(steps.iter().map(name));
         } else if let Some(key) = entry["until_key"].as_str() {
             wait_for_key(&self.client, key).boxed().await?;
         } else if entry["keyed"].is_string() || entry["keyless"].is_string() {
@@ -1040,10 +1064,18 @@ impl Handler {
         }
     }
 
-    async fn run_locked(&self, lock: &str, steps: &Value) -> Result<Vec<Value>, Failure> {
+    async fn run_locked(&self, lock: &str, entry: &Value) -> Result<Vec<Value>, Failure> {
         let session = self.client.session().ttl(Duration::from_secs(600)).await?;
-        let guard = session.lock(lock).await?;
-        let values = self.run(steps).await;
+        let mut acquire = session.lock(lock);
+        if entry["around_steps"] == true {
+            acquire = acquire.around_steps();
+        }
+        if entry["shared"] == true {
+            acquire = acquire.shared();
+        }
+
+        let guard = acquire.await?;
+        let values = self.run(&entry["steps"]).await;
         guard.release().await?;
         session.end().await?;
         values
@@ -1058,6 +1090,14 @@ impl Handler {
                     drop(client.queue("mails").enqueue(key).await?)
                 }
                 _ if entry["keyless"] == "counter" => drop(client.counter(key).add(1).await?),
+                _ if entry["keyless"] == "put" => drop(client.put(key.to_owned(), "yes").await?),
+                _ if entry["keyless"] == "schedule" => drop(client.schedule(key).run().await?),
+                _ if entry["keyless"] == "publish" => {
+                    let (key, content) = (key.to_owned(), "1".to_owned());
+                    client
+                        .change(v1::ConfigPublishRequest { key, content, ..Default::default() })
+                        .await?;
+                }
                 _ if entry["keyless"] == "update" => {
                     client.update(key.to_owned(), |_| Some("x".into())).await?;
                 }
@@ -1116,6 +1156,12 @@ async fn run_step_or_wait(
     let step_name = name(&args["name"]);
     if let Some(ms) = args["sleep_ms"].as_u64() {
         job.sleep(step_name, Duration::from_millis(ms)).await?;
+        return Ok(json!("slept"));
+    }
+    if let Some(ms) = args["sleep_until_in_ms"].as_i64() {
+        let (now, offset) =
+            (std::time::SystemTime::now(), Duration::from_millis(ms.unsigned_abs()));
+        job.sleep_until(step_name, if ms < 0 { now - offset } else { now + offset }).await?;
         return Ok(json!("slept"));
     }
     if let Some(ms) = args["wait_ms"].as_u64() {

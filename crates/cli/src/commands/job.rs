@@ -78,7 +78,7 @@ pub(crate) enum JobCommand {
         #[arg(long, default_value = "true", value_name = "TEXT", allow_negative_numbers = true)]
         value: String,
     },
-    /// End a job's delay, backoff, snooze or sleep
+    /// End a job's delay, backoff, snooze or sleep, or let a stopped job try again
     RunNow(JobArg),
     /// Decide the unknown outcome of a job's step
     Reconcile(ReconcileArgs),
@@ -370,8 +370,9 @@ fn next_action(job: &v1::Job) -> Option<String> {
             format!("`{tenure} job send {id} {name} --value VALUE` ends the wait")
         }
         "needs-decision" if is_stopped(job) => format!(
-            "deploy the step under its old name. Or let the new step run: `{tenure} job continue \
-             {id}`, or for all such jobs `{tenure} queue continue {}`",
+            "correct the handler, and then `{tenure} job run-now {id}` tries it at once. Only if the \
+             new work repeats nothing, let it run as it is: `{tenure} job continue {id}`, or for \
+             all such jobs `{tenure} queue continue {}`",
             operands([&job.queue])
         ),
         "needs-decision" if awaits_once(job) => {

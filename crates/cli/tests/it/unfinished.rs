@@ -70,11 +70,47 @@ fn a_stopped_job_is_reported_and_its_hint_continues_it() {
 
     assert!(ok(at, &["status"]).contains("1 stopped job"));
     wait_for("the metric", || metric(at, "tenure_jobs_stopped ") == 1.0);
-    assert!(ok(at, &["job", "get", &id]).contains("`tenure queue continue q`"));
+    let shown = ok(at, &["job", "get", &id]);
+    assert!(shown.contains("`tenure queue continue q`"), "{shown}");
+
+    // The handler is still the same, so the job stops again.
+    assert!(shown.contains(&format!("`tenure job run-now {id}`")), "{shown}");
+    ok(at, &["job", "run-now", &id]);
+    let job = receive(&server);
+    assert_ne!(tenure(at, &["call", "idempotency:begin", &step(&job, "pay").to_string()]).code, 0);
+    call(&server, "queues:release", json!({"id": id, "token": job["token"]}));
 
     assert_eq!(ok(at, &["queue", "continue", "q"]), "continued 1\n");
     do_step(&server, &receive(&server), "pay");
     assert_eq!(tenure(at, &["job", "continue", &id]).code, 10);
+}
+
+#[test]
+fn another_payload_names_the_flag_that_returns_the_first_job() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let first = ok(at, &["queue", "put", "q", "9:00", "--key", "booking"]);
+
+    let refused = tenure(at, &["queue", "put", "q", "9:01", "--key", "booking"]);
+    assert!(refused.code == 15 && refused.err.contains("--keep-first"), "{refused:?}");
+
+    assert_eq!(ok(at, &["queue", "put", "q", "9:01", "--key", "booking", "--keep-first"]), first);
+    assert_eq!(receive(&server)["payload"], "9:00");
+}
+
+#[test]
+fn a_tenant_at_its_rate_limit_lets_the_others_pass() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["queue", "configure", "q", "--tenant-rate-limit", "1", "--tenant-rate-period", "1h"]);
+    for tenant in ["ritz", "ritz", "savoy"] {
+        ok(at, &["queue", "put", "q", "", "--tenant", tenant]);
+    }
+
+    let jobs = call(&server, "queues:receive", json!({"queues": ["q"], "max": 3}))["jobs"].take();
+
+    let tenants: Vec<_> = jobs.as_array().unwrap().iter().map(|job| &job["tenant"]).collect();
+    assert_eq!(tenants, ["ritz", "savoy"]);
 }
 
 #[test]

@@ -99,6 +99,8 @@ pub(crate) enum StepKind {
     Wait,
     /// A cleanup reads the outcome of a step of its ended job.
     Outcome,
+    /// The handler declares a patch, or retires steps.
+    Declaration,
 }
 
 impl StepKind {
@@ -107,6 +109,7 @@ impl StepKind {
             Self::Work => format!("the step `{name}`"),
             Self::Outcome => format!("the outcome of `{name}`"),
             Self::Wait => format!("the wait `{name}`"),
+            Self::Declaration => format!("the declaration of `{name}`"),
         }
     }
 }
@@ -200,6 +203,10 @@ impl JobAttempt {
         self.wait_for_step().await;
         self.state.send_modify(|state| state.phase.close());
 
+        if let Some(problem) = self.scope.step_change() {
+            return Err(JobFailure::retry(Error::Refused(Box::new(problem.clone()))).classified());
+        }
+
         // A retry would get the step's value, although the handler may have compensated for it.
         if has_guessed {
             return Err(JobFailure::mistake(
@@ -249,11 +256,11 @@ impl JobAttempt {
         }
 
         self.state.send_modify(|JobAttemptState { phase, steps, .. }| {
-            let (_, name) = steps.running.take().expect("only the running step can end");
+            let (kind, name) = steps.running.take().expect("only the running step can end");
             steps.longest = steps.longest.max(step.began.elapsed());
 
             match &step.end {
-                StepEnd::StoredValue => steps.has_stored_outcome = true,
+                StepEnd::StoredValue => steps.has_stored_outcome |= kind != StepKind::Declaration,
                 StepEnd::StoredFailure => {
                     steps.has_stored_outcome = true;
                     steps.failures.insert(name, steps.used_names.len());
@@ -336,7 +343,8 @@ impl StepLog {
         }
 
         // A loop would otherwise skip its work.
-        if kind != StepKind::Outcome && !self.used_names.insert(name.to_owned()) {
+        let needs_own_name = matches!(kind, StepKind::Work | StepKind::Wait);
+        if needs_own_name && !self.used_names.insert(name.to_owned()) {
             return Err("is used twice: in a loop, add the item to its name".to_owned());
         }
 
@@ -396,7 +404,7 @@ impl JobAttempt {
         Err(Error::Invalid(format!(
             "the step `{never_began}` never began, but the cleanup has not asked about {list}, \
              which did. If `{never_began}` is misspelt, correct it. Otherwise ask about each of \
-             those steps too, by its name"
+             those steps too, or list the ones that need no undoing in `ignore`"
         )))
     }
 }

@@ -72,13 +72,70 @@ impl<'a> EndedJob<'a> {
     /// Reads the outcome of this job's step.
     ///
     /// A misspelt name looks like a step that never began. So after that answer, the cleanup must
-    /// ask about every name in `steps` before its next step and before it returns, or it is dead.
+    /// ask about every name in `steps`, or [ignore](EndedJob::ignore) it, before its next step and
+    /// before it returns. Otherwise it is dead.
     ///
     /// An unknown outcome is never returned. Unless [`ReadOutcome::settle`] decides it, the call
     /// fails with [`RunError::AttemptEnded`], and the cleanup waits for a person's decision.
     #[must_use = "nothing is read before .await"]
     pub fn outcome(&self, step: impl Into<String>) -> ReadOutcome<'a> {
         ReadOutcome { job: *self, step: step.into(), settle: None }
+    }
+
+    /// Says that these steps need no undoing, so that the cleanup need not ask about them. An
+    /// unknown outcome among them stays unknown, but does not hold the cleanup up.
+    pub fn ignore<N: AsRef<str>>(&self, steps: impl IntoIterator<Item = N>) {
+        for step in steps {
+            self.cleanup.attempt.note_outcome(step.as_ref(), false);
+        }
+    }
+
+    /// Returns the value that was sent to this job under the name of a wait, if any.
+    ///
+    /// # Errors
+    /// [`RunError::AttemptEnded`], which the handler should return.
+    pub async fn received(&self, wait: &str) -> Result<Option<String>, RunError> {
+        self.read_value(wait, Ok).await
+    }
+
+    /// Like [`EndedJob::received`], for a JSON value (feature `json`).
+    ///
+    /// # Errors
+    /// The errors of [`EndedJob::received`]. The cleanup is dead if the value has another type.
+    #[cfg(feature = "json")]
+    pub async fn received_json<T>(&self, wait: &str) -> Result<Option<T>, RunError>
+    where
+        T: serde::de::DeserializeOwned,
+    {
+        self.read_value(wait, crate::jobs::wait::decode_json).await
+    }
+
+    async fn read_value<T>(
+        &self,
+        wait: &str,
+        decode: impl FnOnce(String) -> Result<T, RunError>,
+    ) -> Result<Option<T>, RunError> {
+        let reading = Box::pin(async {
+            let reply =
+                self.ask(v1::StepOutcomeRequest { wait: true, ..self.request(wait) }).await?;
+            (reply.outcome == "received").then(|| decode(reply.value)).transpose()
+        });
+        self.cleanup.step_without_work(StepKind::Outcome, wait).track(reading).await
+    }
+
+    fn request(&self, name: &str) -> v1::StepOutcomeRequest {
+        v1::StepOutcomeRequest {
+            id: self.cleanup.id().to_owned(),
+            token: self.cleanup.token(),
+            name: name.to_owned(),
+            ..Default::default()
+        }
+    }
+
+    async fn ask(&self, request: v1::StepOutcomeRequest) -> Result<v1::StepOutcomeReply, Error> {
+        // A repeat is harmless, and a large value would not be remembered under a request id.
+        let client = &self.cleanup.client;
+        client.change_raw(client.plan::<v1::StepOutcomeRequest>(), request).await
     }
 }
 
@@ -126,17 +183,8 @@ impl ReadOutcome<'_> {
         &self,
         decision: Option<v1::IdempotencyReconcileRequest>,
     ) -> Result<v1::StepOutcomeReply, Error> {
-        let cleanup = self.job.cleanup;
-        let request = v1::StepOutcomeRequest {
-            id: cleanup.id().to_owned(),
-            token: cleanup.token(),
-            name: self.step.clone(),
-            decision: decision.map(Box::new),
-            ..Default::default()
-        };
-
-        // A repeat is harmless, and a large value would not be remembered under a request id.
-        cleanup.client.change_raw(cleanup.client.plan::<v1::StepOutcomeRequest>(), request).await
+        let decision = decision.map(Box::new);
+        self.job.ask(v1::StepOutcomeRequest { decision, ..self.job.request(&self.step) }).await
     }
 
     async fn ask_settle(

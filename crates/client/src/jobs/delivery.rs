@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -39,6 +39,9 @@ pub struct Delivery {
     pub(crate) was_awaited: bool,
     yielding: AtomicBool,
     pub(crate) abandonment: Abandonment,
+    /// For the job of a group: how long its worker keeps it after abandoning the handler.
+    pub(crate) group_hold: OnceLock<Duration>,
+    pub(crate) group_hold_log: Once,
     pub(crate) attempt: JobAttempt,
     pub(crate) progress: tokio::sync::watch::Sender<String>,
     /// What the worker's handler has returned.
@@ -69,6 +72,8 @@ impl Delivery {
             was_awaited,
             yielding: AtomicBool::new(false),
             abandonment: Abandonment::default(),
+            group_hold: OnceLock::new(),
+            group_hold_log: Once::new(),
             attempt,
             result: OnceLock::new(),
             on_error: OnceLock::new(),

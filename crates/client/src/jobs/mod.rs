@@ -3,6 +3,7 @@
 //! `receive_loop.rs` fetches jobs, and `worker.rs` runs the handler of each one. `attempt.rs` has
 //! the rules of that run.
 
+pub(crate) mod abandoned_handlers;
 pub(crate) mod attempt;
 pub(crate) mod cleanup;
 pub(crate) mod delivery;
@@ -11,6 +12,7 @@ pub(crate) mod handle;
 pub(crate) mod job_failure;
 #[cfg(feature = "json")]
 pub(crate) mod outbox;
+pub(crate) mod patches;
 pub(crate) mod queue;
 pub(crate) mod receive_loop;
 pub(crate) mod schedule;

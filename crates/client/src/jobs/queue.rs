@@ -14,7 +14,7 @@ use tenure_wire::tenure::v1;
 use crate::jobs::delivery::Delivery;
 use crate::jobs::job_failure::JobFailure;
 use crate::once::key::check_once_key;
-use crate::once::scope::{note_keyed_call, note_keyless_call, parent_job};
+use crate::once::scope::parent_job;
 use crate::transport::abandoned::finish_if_dropped;
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
@@ -166,7 +166,8 @@ setters! { impl NewJob;
     fn group(it, group: impl Into<String>) { it.0.group = group.into() }
 
     /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets
-    /// the first job, even after that has ended. Another payload is refused with MISMATCH.
+    /// the first job, even after that has ended. Another payload is refused with MISMATCH,
+    /// unless [`NewJob::on_duplicate`] is `KeepFirst`.
     fn key(it, key: impl Into<String>) {
         it.0.key = key.into();
         // The retention tells an empty key, which is refused, from none.
@@ -206,7 +207,8 @@ setters! { impl NewJob;
     fn retention(it, retention: Duration) { it.0.retention_ms = Some(millis(retention)) }
 
     /// No attempt begins later than this after the enqueue: the job becomes dead instead. The limit
-    /// ends with the job's first step or wait. At most 366 days. By default, there is no limit.
+    /// ends once a step is done or may be, or a wait has begun. At most 366 days. By default, there
+    /// is no limit.
     fn expire_after(it, time: Duration) { it.0.ttl_ms = Some(millis(time)) }
 
     /// The number of attempts before the job becomes a dead letter, 1 to 1,000. Overrides the
@@ -246,11 +248,6 @@ impl NewJob {
 
     /// The job as it is enqueued now.
     pub(crate) fn into_wire(self) -> v1::NewJob {
-        if self.0.key.is_empty() {
-            note_keyless_call("an `enqueue`");
-        } else {
-            note_keyed_call("`enqueue` with a key");
-        }
         self.0
     }
 }

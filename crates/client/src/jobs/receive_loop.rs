@@ -188,6 +188,8 @@ struct Slots {
     stopped: StopSignal,
     /// Each task runs a job, or sends its ack alone.
     tasks: JoinSet<SlotOutcome>,
+    /// Each task keeps the job of an abandoned handler. They take no slots.
+    abandoned: JoinSet<SlotOutcome>,
     /// Jobs that have succeeded, and wait for the next call.
     unacknowledged: VecDeque<Arc<Delivery>>,
     stats: WorkStats,
@@ -201,6 +203,7 @@ impl Slots {
             work,
             stopped,
             tasks: JoinSet::new(),
+            abandoned: JoinSet::new(),
             unacknowledged: VecDeque::new(),
             stats: WorkStats::default(),
             lease_owner: Arc::new(()),
@@ -215,6 +218,9 @@ impl Slots {
         // The job's task may never run, if another handler blocks the runtime.
         let job = Arc::new(job);
         job.abandonment.set_time_limit(self.work.job_timeout);
+        if !job.message().group.is_empty() {
+            job.group_hold.get_or_init(|| self.work.group_hold());
+        }
         renewal_thread::watch(&job, &self.lease_owner);
 
         let work = self.work.clone();
@@ -229,7 +235,9 @@ impl Slots {
         {
             self.record(ended);
         }
-        while let Some(ended) = self.tasks.try_join_next() {
+        while let Some(ended) =
+            self.tasks.try_join_next().or_else(|| self.abandoned.try_join_next())
+        {
             self.record(ended);
         }
     }
@@ -292,12 +300,21 @@ impl Slots {
             self.record(ended);
             self.ack_each_alone();
         }
+        while let Some(ended) = self.abandoned.join_next().await {
+            self.record(ended);
+        }
         self.stats
     }
 
     fn record(&mut self, ended: Result<SlotOutcome, JoinError>) {
         match ended {
             Ok(SlotOutcome::NeedsAck(job)) => self.unacknowledged.push_back(job),
+            Ok(SlotOutcome::Abandoned(handler)) => {
+                let work = self.work.clone();
+                let mut stopped = self.stopped.clone();
+                self.abandoned
+                    .spawn(async move { work.keep_for_group(*handler, &mut stopped).await });
+            }
             Ok(SlotOutcome::Acked) => self.stats.acked += 1,
             Ok(SlotOutcome::Failed) => self.stats.failed += 1,
             Ok(SlotOutcome::Lost) => self.stats.lost += 1,

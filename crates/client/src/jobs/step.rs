@@ -27,9 +27,9 @@ pub(crate) struct Handover;
 
 impl Delivery {
     /// Returns the step with this name, of 1 to 128 bytes without a comma. A job can have 100. They
-    /// are found by name, so keep a step's name while its jobs run. A job stops and is reported if
-    /// a new step is about to begin although the handler has not replayed a done one. Mark a step
-    /// that you add before others as [inserted](JobStep::inserted).
+    /// are found by name, so a job stops and is reported if a new step is about to begin although
+    /// the handler has not replayed a done one. Declare such changes with [`Delivery::patched`] and
+    /// [`Delivery::retire`].
     ///
     /// **Steps run one at a time.** Await each in the handler's own task, and not inside another
     /// step or a `once`, or the job is dead. That includes `join!` and `select!`, although the
@@ -142,8 +142,8 @@ impl JobStep<'_> {
         Self { records: self.records.retry_for(period), ..self }
     }
 
-    /// Marks a step that a deployment has added before existing ones. It may then begin before
-    /// those are replayed, and stops no job if a rollback removes it.
+    /// Marks a step that a deployment has added before existing ones, and that even the jobs which
+    /// have passed its place must run. It stops no job if a rollback removes it.
     #[must_use]
     pub fn inserted(mut self) -> Self {
         self.records.request.inserted = true;
@@ -185,19 +185,20 @@ impl JobStep<'_> {
     /// these causes:
     ///
     /// - The work has failed. The job is retried.
-    /// - The call is wrong, for example because this attempt has used the name, or the job has 100
-    ///   steps. The job is dead.
+    /// - The call is wrong, for example because this attempt has used the name, the job has 100
+    ///   steps, or the handler [holds a lock](crate::Acquire::around_steps). The job is dead.
     /// - The step still runs elsewhere, or needs a decision, or the handler has not replayed a done
     ///   step. The job waits, and uses no attempt.
     /// - The worker is [stopping](crate::Work::grace), and hands the job over. That uses no
     ///   attempt.
     /// - The value cannot be stored. The job is dead until an operator supplies it.
     /// - Any other error of [`Idempotent::run`].
-    pub async fn run<F, Fut>(self, work: F) -> Result<StoredResult, RunError>
+    pub async fn run<F, Fut>(mut self, work: F) -> Result<StoredResult, RunError>
     where
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
+        self.name_enclosing_lock();
         let work = |attempt| self.unless_stopping(|| work(attempt));
         let run = Box::pin(self.records.run(self.job.step_key(&self.name), work));
         self.track(run.map_ok(|outcome| outcome.result)).await
@@ -209,15 +210,22 @@ impl JobStep<'_> {
     /// The errors of [`JobStep::run`]. The job is also dead if the stored value has another type,
     /// or if an operator gave none, unless `T` is `()`.
     #[cfg(feature = "json")]
-    pub async fn run_json<T, F, Fut>(self, work: F) -> Result<T, RunError>
+    pub async fn run_json<T, F, Fut>(mut self, work: F) -> Result<T, RunError>
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<T, Failure>>,
     {
+        self.name_enclosing_lock();
         let work = |attempt| self.unless_stopping(|| work(attempt));
         let run = Box::pin(self.records.run_json(self.job.step_key(&self.name), work));
         self.track(run.map_ok(|outcome| outcome.result)).await
+    }
+
+    /// The server refuses the first step under a lock, unless an earlier attempt has begun it.
+    fn name_enclosing_lock(&mut self) {
+        let lock = self.job.attempt.scope().lock_of_first_step();
+        self.records.request.under_lock = lock.unwrap_or_default();
     }
 
     /// Starts the work of a granted step, unless the attempt has ended or the worker has begun to

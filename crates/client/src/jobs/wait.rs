@@ -7,7 +7,7 @@
 //! has something to do. Any other use makes the job dead, even if the value has arrived, so that a
 //! handler's first test shows the mistake.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_wire::tenure::v1;
 
@@ -25,7 +25,7 @@ pub(crate) struct Suspension(String);
 impl Delivery {
     /// Returns the value that is [sent](crate::JobHandle::send) to this job under `name`, or `None`
     /// if `timeout` has passed first. The timeout counts from the first attempt that gets here, and
-    /// can be up to 366 days. With zero, it only takes a value that has already arrived. Waits are
+    /// can be up to ten years. With zero, it only takes a value that has already arrived. Waits are
     /// a preview.
     ///
     /// **The handler ends while the job waits, and then runs again from its start.** So put every
@@ -52,8 +52,9 @@ impl Delivery {
     /// - in a spawned task, or inside or beside a step, a `once` or another wait
     /// - while the handler holds a lock or an unconfirmed reservation
     /// - after a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
-    /// - after any other `enqueue`, an `update`, or a change of a pool, a counter or a sequence,
-    ///   outside of a step, unless an earlier attempt has begun this wait
+    /// - after any other change outside of a step that would have its effect again, such as an
+    ///   `enqueue`, an `update` or the run of a schedule, unless an earlier attempt has begun this
+    ///   wait
     pub async fn wait(&self, name: &str, timeout: Duration) -> Result<Option<String>, RunError> {
         self.run_wait(self.wait_request(name, timeout), Ok).await
     }
@@ -67,11 +68,7 @@ impl Delivery {
     where
         T: serde::de::DeserializeOwned,
     {
-        let decode = |text: String| {
-            let value = serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text));
-            serde_json::from_value(value).map_err(|error| RunError::Decode(error.into()))
-        };
-        self.run_wait(self.wait_request(name, timeout), decode).await
+        self.run_wait(self.wait_request(name, timeout), decode_json).await
     }
 
     /// Like [`Delivery::wait`], but only waits for `duration`. It is a preview too.
@@ -80,6 +77,18 @@ impl Delivery {
     /// The errors of [`Delivery::wait`].
     pub async fn sleep(&self, name: &str, duration: Duration) -> Result<(), RunError> {
         let request = v1::JobWaitRequest { sleep: true, ..self.wait_request(name, duration) };
+        self.run_wait(request, Ok).await.map(drop)
+    }
+
+    /// Like [`Delivery::sleep`], until a time by the server's clock. The time of the first attempt
+    /// that gets here counts, and can be up to ten years ahead.
+    ///
+    /// # Errors
+    /// The errors of [`Delivery::wait`].
+    pub async fn sleep_until(&self, name: &str, time: SystemTime) -> Result<(), RunError> {
+        let until_unix_ms = Some(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()));
+        let request = self.wait_request(name, Duration::ZERO);
+        let request = v1::JobWaitRequest { sleep: true, until_unix_ms, ..request };
         self.run_wait(request, Ok).await.map(drop)
     }
 
@@ -131,4 +140,11 @@ impl Delivery {
         });
         self.step_without_work(StepKind::Wait, &name).track(waiting).await
     }
+}
+
+/// Reads a value that was sent to a job. Text that is not JSON counts as a string.
+#[cfg(feature = "json")]
+pub(crate) fn decode_json<T: serde::de::DeserializeOwned>(text: String) -> Result<T, RunError> {
+    let value = serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text));
+    serde_json::from_value(value).map_err(|error| RunError::Decode(error.into()))
 }

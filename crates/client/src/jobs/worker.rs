@@ -26,6 +26,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::jobs::abandoned_handlers::{AbandonedHandler, RunningHandler, abandon, log_group_hold};
 use crate::jobs::delivery::Delivery;
 use crate::jobs::handle::JobResult;
 use crate::jobs::job_failure::{DynError, JobAction, JobFailure};
@@ -160,10 +161,12 @@ pub struct WorkStats {
     pub released: u64,
 }
 
-/// How a job has left its slot. Except for the first, each counts in a field of [`WorkStats`].
+/// How a job has left its slot. Except for the first two, each counts in a field of [`WorkStats`].
 pub(crate) enum SlotOutcome {
     /// The handler has succeeded, and the server does not know that yet.
     NeedsAck(Arc<Delivery>),
+    /// The worker keeps the job for its group, but needs no slot for that.
+    Abandoned(Box<AbandonedHandler>),
     Acked,
     Failed,
     Lost,
@@ -199,6 +202,9 @@ setters! { impl Work;
     /// fails for them. The handler's own attempts and holds expire, but not its sessions, which
     /// other work may share. If it returns `Ok` after all, the job is
     /// [done](Delivery::mark_finished).
+    ///
+    /// While such a handler runs, the worker keeps the job of a group for one more time limit, and
+    /// at least a minute, so that the group's next job does not overlap it.
     fn job_timeout(it, limit: impl Into<Option<Duration>>) {
         it.job_timeout = limit.into().filter(|limit| !limit.is_zero())
     }
@@ -271,10 +277,24 @@ impl Work {
         job: Arc<Delivery>,
         stopped: &mut StopSignal,
     ) -> SlotOutcome {
-        let is_stopping = stopped.borrow().is_some();
-        let outcome =
-            if is_stopping { JobOutcome::NotStarted } else { self.attempt(&job, stopped).await };
+        if stopped.borrow().is_some() {
+            return self.report_outcome(job, JobOutcome::NotStarted, stopped).await;
+        }
 
+        match self.attempt(&job, stopped).await {
+            (cause, Some(running)) => {
+                SlotOutcome::Abandoned(Box::new(AbandonedHandler { job, running, cause }))
+            }
+            (outcome, None) => self.report_outcome(job, outcome, stopped).await,
+        }
+    }
+
+    pub(crate) async fn report_outcome(
+        &self,
+        job: Arc<Delivery>,
+        outcome: JobOutcome,
+        stopped: &mut StopSignal,
+    ) -> SlotOutcome {
         match outcome {
             JobOutcome::Done => SlotOutcome::NeedsAck(job),
             JobOutcome::NotStarted => {
@@ -372,13 +392,13 @@ impl Work {
     }
 
     /// Runs one attempt in its own span.
-    async fn attempt(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
+    async fn attempt(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> AttemptEnd {
         let span = Span::process(job.message());
         job.lease.set_supervision(Supervision::Running);
         job.abandonment.set_time_limit(self.job_timeout);
         job.on_error.get_or_init(|| self.on_error.clone());
 
-        let outcome = tokio::select! {
+        let (outcome, abandoned) = tokio::select! {
             never = plan_handover(job, stopped.clone()) => never,
             never = send_progress(job) => never,
             outcome = self.run_job(job, &span, stopped) => outcome,
@@ -400,7 +420,7 @@ impl Work {
             JobOutcome::Lost | JobOutcome::Fenced => span.fail("lost", &"the delivery was lost"),
             _ => {}
         }
-        outcome
+        (outcome, abandoned)
     }
 
     /// Completes when an attempt that begins now has timed out.
@@ -418,7 +438,7 @@ impl Work {
         job: &Arc<Delivery>,
         span: &Span,
         stopped: &mut StopSignal,
-    ) -> JobOutcome {
+    ) -> AttemptEnd {
         let (give_up, given_up) = oneshot::channel();
         let start = StartPermit::default();
         let handling = handle(self.handler.clone(), job.clone(), start.clone(), given_up);
@@ -429,7 +449,7 @@ impl Work {
         let mut time_limit = pin!(self.time_limit());
         let outcome = tokio::select! {
             biased;
-            ended = &mut running => return JobOutcome::of(ended),
+            ended = &mut running => return (JobOutcome::of(ended), None),
             outcome = heartbeat_loop(job) => outcome,
             _ = job.attempt.scope().cancelled() => JobOutcome::Lost,
             outcome = &mut time_limit => outcome,
@@ -439,7 +459,7 @@ impl Work {
         // A handler that has not begun by now never will.
         if start.take() {
             let is_fenced = matches!(outcome, JobOutcome::Fenced);
-            return if is_fenced { JobOutcome::Fenced } else { JobOutcome::NotStarted };
+            return (if is_fenced { JobOutcome::Fenced } else { JobOutcome::NotStarted }, None);
         }
 
         // If the delivery's deadline has already passed, a handler still gets its `stop_time` to
@@ -459,12 +479,12 @@ impl Work {
             tokio::select! {
                 biased;
                 ended = &mut running => if matches!(ended, Ok(Ok(()))) {
-                    return JobOutcome::Done;
+                    return (JobOutcome::Done, None);
                 },
                 () = out_of_time(stopped) => abandon(job, running),
                 outcome = time_limit => {
                     abandon(job, running);
-                    return outcome;
+                    return (outcome, None);
                 }
                 never = keep_alive(job) => never,
             }
@@ -474,7 +494,7 @@ impl Work {
                 key = job.key(),
                 "a delivery was lost while its handler ran"
             );
-            return outcome;
+            return (outcome, None);
         }
 
         self.stop_handler(job, running, outcome).await
@@ -486,18 +506,20 @@ impl Work {
     async fn stop_handler(
         &self,
         job: &Arc<Delivery>,
-        mut running: AbortOnDropHandle<Result<(), JobFailure>>,
+        mut running: RunningHandler,
         outcome: JobOutcome,
-    ) -> JobOutcome {
+    ) -> AttemptEnd {
         // Ask the handler to stop, and give it `stop_time` to do so.
         let is_timeout = matches!(outcome, JobOutcome::TimedOut(_));
+        let is_cancelled = matches!(outcome, JobOutcome::Cancelled);
+        let keeps_job = (is_timeout || is_cancelled) && job.group_hold.get().is_some();
         job.attempt.request_stop();
         let stopping = tokio::select! {
             ended = timeout(self.stop_time, &mut running) => ended,
             never = keep_alive(job) => never,
         };
         if let Ok(ended) = stopping {
-            return outcome.unless_handler_decided(ended);
+            return (outcome.unless_handler_decided(ended), None);
         }
 
         // An aborted handler runs until its next `.await`. Wait for that, so that no other worker
@@ -508,13 +530,14 @@ impl Work {
         let limit = if is_timeout || lease_left.is_zero() { ABANDON_AFTER } else { lease_left };
         let ended = tokio::select! {
             ended = timeout(limit, &mut running) => ended,
-            never = keep_alive(job), if is_timeout => never,
+            never = keep_alive(job), if is_timeout || keeps_job => never,
         };
         match ended {
-            Ok(ended) => outcome.unless_handler_decided(ended),
+            Ok(ended) => (outcome.unless_handler_decided(ended), None),
+            Err(_) if keeps_job => (outcome, Some(running)),
             Err(_) => {
                 abandon(job, running);
-                outcome
+                (outcome, None)
             }
         }
     }
@@ -702,7 +725,10 @@ fn was_acked(error: &Error, job: &Delivery) -> bool {
         && job.lease.is_valid()
 }
 
-enum JobOutcome {
+/// The outcome of an attempt, and its handler if that is abandoned, but its job is kept.
+type AttemptEnd = (JobOutcome, Option<RunningHandler>);
+
+pub(crate) enum JobOutcome {
     Done,
     /// The handler was never called, so the job is put back without using an attempt.
     NotStarted,
@@ -718,7 +744,7 @@ enum JobOutcome {
 
 impl JobOutcome {
     /// Respects a success or an explicit decision of the handler, even though it had to stop.
-    fn unless_handler_decided(
+    pub(crate) fn unless_handler_decided(
         self,
         ended: Result<Result<(), JobFailure>, tokio::task::JoinError>,
     ) -> Self {
@@ -785,40 +811,23 @@ impl Renewable for Delivery {
     }
 
     fn last_renewal(&self) -> Option<(BootTime, Duration)> {
-        let is_kept = self.lease.check_ignoring_deadline().is_ok() && !self.abandonment.is_due();
+        let is_given_up = match self.group_hold.get() {
+            Some(hold) => self.abandonment.is_late_by(*hold),
+            None => self.abandonment.is_due(),
+        };
+        let is_kept = self.lease.check_ignoring_deadline().is_ok() && !is_given_up;
         is_kept.then(|| (self.lease.renewed_at(), self.lease.timing().ttl()))
     }
 
     fn renew(&self) -> BoxFuture<'_, bool> {
+        // A handler that blocks the whole runtime keeps its worker from logging this.
+        if self.group_hold.get().is_some() && self.abandonment.is_due() {
+            log_group_hold(self);
+        }
+
         let is_current = |result: Result<(), Error>| {
             !result.is_err_and(|error| error.code() == Some(Code::Fenced))
         };
         self.heartbeat("").map(is_current).boxed()
     }
-}
-
-/// Stops waiting for a handler that blocks its thread. If it succeeds after all, the job is done.
-fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure>>) {
-    tracing::warn!(
-        queue = job.queue(),
-        job = job.id(),
-        key = job.key(),
-        "a handler that had to stop is still running"
-    );
-    job.abandonment.abandon();
-    job.lease.end(LostReason::TimedOut);
-    let job = job.clone();
-    tokio::spawn(async move {
-        if let Ok(Ok(())) = running.await
-            && let Err(error) = retry_until_response(|| job.ack()).await
-        {
-            tracing::warn!(
-                queue = job.queue(),
-                job = job.id(),
-                key = job.key(),
-                %error,
-                "the late success of a job was refused"
-            );
-        }
-    });
 }

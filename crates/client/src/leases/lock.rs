@@ -26,10 +26,10 @@ use tokio::time::sleep;
 use crate::leases::hints::Hints;
 use crate::leases::lease::{LeaseState, LostReason};
 use crate::leases::session::{OwnedLocks, Session, SessionCore, SessionUse};
+use crate::leases::tracked_lock::TrackedLock;
 use crate::transport::abandoned::undo_if_lost;
 use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};
-use crate::transport::context::{self, HeldLock};
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error, Outcome};
 use crate::transport::outage::LastCall;
@@ -61,6 +61,7 @@ impl Session {
             session: self,
             names: vec![name.into()],
             many: false,
+            around_steps: false,
             request: v1::LockAcquireRequest::default(),
         }
     }
@@ -80,7 +81,8 @@ impl Session {
     #[must_use = "the locks are acquired by .await"]
     pub fn acquire_many<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Acquire<'_> {
         let names = names.into_iter().map(Into::into).collect();
-        Acquire { session: self, names, many: true, request: v1::LockAcquireRequest::default() }
+        let request = v1::LockAcquireRequest::default();
+        Acquire { session: self, names, many: true, around_steps: false, request }
     }
 }
 
@@ -90,6 +92,7 @@ pub struct Acquire<'a> {
     session: &'a Session,
     names: Vec<String>,
     many: bool,
+    around_steps: bool,
     /// The full request. The builder methods set the common fields.
     pub request: v1::LockAcquireRequest,
 }
@@ -148,6 +151,10 @@ setters! { impl Acquire<'_>;
     /// Marks the lock as an election, so that the dashboard shows its waiters as standbys.
     /// [`Self::lead`] and [`Client::candidate`] do this by themselves.
     fn campaign(it) { it.request.campaign = true }
+
+    /// Lets a job's handler call [steps](crate::Delivery::step) under this lock. That is otherwise
+    /// refused for an exclusive lock, because an error or a crash releases it between two steps.
+    fn around_steps(it) { it.around_steps = true }
 }
 
 impl<'a> Acquire<'a> {
@@ -210,7 +217,7 @@ impl<'a> Acquire<'a> {
 
     /// Requests the locks, and waits until they are granted or the session is lost.
     async fn wait_for_grant(self) -> Result<LockGuard, Error> {
-        let Self { session, names, many, mut request } = self;
+        let Self { session, names, many, around_steps, mut request } = self;
         session.check()?;
 
         let client = session.client();
@@ -242,7 +249,7 @@ impl<'a> Acquire<'a> {
         })
         .await?;
 
-        let guard = LockGuard::new(session, &waiter, grant);
+        let guard = LockGuard::new(session, &waiter, grant, around_steps);
         // Check the new guard, because this process may have been frozen for longer than the lease.
         guard.check()?;
         Ok(guard)
@@ -471,7 +478,7 @@ pub struct LockGuard {
     _use: SessionUse,
     /// The tasks that watch each lock until the guard is dropped.
     watchers: JoinSet<()>,
-    _held_in_context: Option<Arc<Session>>,
+    _held_in_context: Option<Arc<TrackedLock>>,
 }
 
 /// Whether a grant is lost. Unlike its guard, this does not keep the lock.
@@ -619,7 +626,12 @@ impl fmt::Debug for LockGuard {
 }
 
 impl LockGuard {
-    fn new(session: &Session, waiter: &Waiter, grant: v1::LockAcquireReply) -> Self {
+    fn new(
+        session: &Session,
+        waiter: &Waiter,
+        grant: v1::LockAcquireReply,
+        around_steps: bool,
+    ) -> Self {
         let loss = Arc::new(LockLoss {
             core: Arc::clone(session.core()),
             names: waiter.names.clone(),
@@ -644,7 +656,7 @@ impl LockGuard {
             loss,
             _use: SessionUse::of(session.core()),
             watchers,
-            _held_in_context: track_in_context(session),
+            _held_in_context: TrackedLock::new(session, &waiter.request, around_steps),
         }
     }
 
@@ -887,19 +899,5 @@ impl Client {
     pub async fn lock_info(&self, name: impl Into<String>) -> Result<v1::Lock, Error> {
         let request = v1::LockGetRequest { name: name.into(), ..Default::default() };
         Ok(self.read(request).await?.lock.unwrap_or_default())
-    }
-}
-
-/// Counts a lock under this session as held by the caller's work, for as long as the result lives.
-fn track_in_context(session: &Session) -> Option<Arc<Session>> {
-    let context = context::current()?;
-    let held = Arc::new(session.clone());
-    context.track_lock(Arc::<Session>::downgrade(&held));
-    Some(held)
-}
-
-impl HeldLock for Session {
-    fn is_lost(&self) -> bool {
-        self.check().is_err()
     }
 }

@@ -10,3 +10,4 @@ pub(crate) mod job_lease;
 pub mod lease;
 pub(crate) mod lock;
 pub(crate) mod session;
+pub(crate) mod tracked_lock;

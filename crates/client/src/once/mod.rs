@@ -11,4 +11,5 @@ pub(crate) mod json_result;
 pub(crate) mod key;
 #[cfg(feature = "testing")]
 pub(crate) mod planned_crash;
+pub(crate) mod repeats;
 pub(crate) mod scope;

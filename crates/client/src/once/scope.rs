@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tenure_wire::Method as _;
 use tenure_wire::tenure::v1;
 use tokio::sync::watch;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 
 use crate::leases::job_lease::{JobLease, Supervision};
 use crate::leases::lease::LostReason;
+use crate::once::repeats::{Repeat, find_repeats};
 use crate::transport::client::Client;
 use crate::transport::clock::BootTime;
 use crate::transport::context::{self, CallContext, HeldLock};
@@ -55,10 +57,6 @@ const LEASE_CALLS: [&str; 14] = [
     "Sessions/End",
 ];
 
-pub(crate) const COUNTER_CHANGE: &str = "a change of a counter";
-pub(crate) const NEXT_NUMBER: &str = "`next` of a sequence";
-pub(crate) const CONFIRMATION: &str = "a confirmed reservation";
-
 tokio::task_local! {
     static ABANDONMENT: Abandonment;
     /// Set during a whole step, which includes its `settle` function.
@@ -85,7 +83,9 @@ pub(crate) struct Scope {
     /// Describes the first call with an idempotency key outside of a step.
     keyed_call: OnceLock<&'static str>,
     /// Describes the first call outside of a step that has its effect again each time.
-    keyless_call: OnceLock<&'static str>,
+    keyless_call: OnceLock<String>,
+    /// The refusal of a `once` with which the server has stopped the job.
+    step_change: OnceLock<Problem>,
 }
 
 #[derive(Debug)]
@@ -116,6 +116,7 @@ impl Scope {
             locks: Mutex::default(),
             keyed_call: OnceLock::new(),
             keyless_call: OnceLock::new(),
+            step_change: OnceLock::new(),
         })
     }
 
@@ -231,27 +232,39 @@ pub fn as_begun_work<F: Future>(
 
 // ---- Keyed calls, holds and locks ----
 
-/// Notes a call with an idempotency key. Outside of a step, a restarted handler would repeat it.
-pub(crate) fn note_keyed_call(description: &'static str) {
-    if let Some(scope) = scope_outside_of_steps() {
-        scope.root().keyed_call.get_or_init(|| description);
+/// Notes a change that the transport cannot recognise as one that would repeat.
+pub(crate) fn note_keyless_call(description: &str) {
+    if let Some(scope) = Scope::current().filter(|scope| scope.is_outside_of_steps()) {
+        scope.note_repeat(Repeat::Keyless(description.to_owned()));
     }
-}
-
-/// Notes a change without a key. Outside of a step, a restarted handler would make it again.
-pub(crate) fn note_keyless_call(description: &'static str) {
-    if let Some(scope) = scope_outside_of_steps() {
-        scope.root().keyless_call.get_or_init(|| description);
-    }
-}
-
-fn scope_outside_of_steps() -> Option<Arc<Scope>> {
-    Scope::current().filter(|_| IN_STEP.try_with(|()| ()).is_err())
 }
 
 impl Scope {
-    pub(crate) fn keyless_call(&self) -> Option<&'static str> {
-        self.root().keyless_call.get().copied()
+    /// Whether the caller is a job's handler, or a `once` in it, and not one of its steps.
+    fn is_outside_of_steps(&self) -> bool {
+        matches!(self.root_kind(), ScopeKind::Handler(_)) && IN_STEP.try_with(|()| ()).is_err()
+    }
+
+    fn note_repeat(&self, repeat: Repeat) {
+        match repeat {
+            Repeat::Keyed(call) => _ = self.root().keyed_call.set(call),
+            Repeat::Keyless(call) => _ = self.root().keyless_call.set(call),
+        }
+    }
+
+    pub(crate) fn step_change(&self) -> Option<&Problem> {
+        self.root().step_change.get()
+    }
+
+    /// The name of a lock under which the handler is about to call its first step.
+    pub(crate) fn lock_of_first_step(&self) -> Option<String> {
+        let locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = locks.iter().filter_map(Weak::upgrade);
+        held.map(|lock| lock.note_step()).fold(None, Option::or)
+    }
+
+    pub(crate) fn keyless_call(&self) -> Option<&str> {
+        self.root().keyless_call.get().map(String::as_str)
     }
 
     pub(crate) fn keyed_call(&self) -> Option<&'static str> {
@@ -276,21 +289,23 @@ impl Scope {
 // ---- The calls of the work ----
 
 impl CallContext for Scope {
-    fn check_change(&self, path: &str) -> Result<(), Error> {
-        match path {
-            v1::CounterAddRequest::PATH | v1::CounterSetRequest::PATH => {
-                note_keyless_call(COUNTER_CHANGE);
-            }
-            v1::SequenceNextRequest::PATH => note_keyless_call(NEXT_NUMBER),
-            v1::PoolRestockRequest::PATH => note_keyless_call("`restock`"),
-            v1::ReservationConfirmRequest::PATH => note_keyless_call(CONFIRMATION),
-            _ => {}
+    fn check_change(&self, path: &str, body: &Bytes) -> Result<(), Error> {
+        if self.is_outside_of_steps() {
+            find_repeats(path, body, &mut |repeat| self.note_repeat(repeat));
         }
 
         let is_lease_call = || LEASE_CALLS.contains(&path.trim_start_matches("/tenure.v1."));
         match self.check() {
             Err(ended) if !is_lease_call() => Err(ended),
             _ => Ok(()),
+        }
+    }
+
+    /// A handler must not go on as if the `once` that has stopped its job had only failed.
+    fn note_refusal(&self, problem: &Problem) {
+        if problem.facts.contains_key("unreplayed") && self.is_outside_of_steps() {
+            self.root().step_change.get_or_init(|| problem.clone());
+            self.end();
         }
     }
 
@@ -484,8 +499,13 @@ impl Abandonment {
 
     /// Whether the handler is abandoned, or would be if its worker could run.
     pub(crate) fn is_due(&self) -> bool {
+        self.check().is_err() || self.is_late_by(Duration::ZERO)
+    }
+
+    /// Whether the handler is still running this long after its time limit.
+    pub(crate) fn is_late_by(&self, time: Duration) -> bool {
         let time_limit = *self.0.time_limit.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check().is_err() || time_limit.is_some_and(|end| BootTime::now() >= end)
+        time_limit.is_some_and(|end| BootTime::now() >= end.plus(time))
     }
 }
 

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::leases::lease::LostReason;
 use crate::leases::session::Session;
 use crate::once::key::check_once_key;
-use crate::once::scope::{Abandonment, Scope, note_keyed_call, parent_job};
+use crate::once::scope::{Abandonment, Scope, parent_job};
 use crate::transport::abandoned::{finish_if_dropped, undo, undo_if_lost};
 use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};
@@ -125,7 +125,6 @@ setters! { impl Reserve<'_>;
 
 impl<'a> Reserve<'a> {
     pub(crate) fn into_wire(self) -> v1::ReserveRequest {
-        self.note_key();
         self.request
     }
 
@@ -135,16 +134,8 @@ impl<'a> Reserve<'a> {
         self
     }
 
-    fn note_key(&self) {
-        if !self.request.key.is_empty() {
-            let is_take = self.request.confirm;
-            note_keyed_call(if is_take { "`take` with a key" } else { "`reserve` with a key" });
-        }
-    }
-
     async fn run(self) -> Result<Reservation, Error> {
         Abandonment::current().check()?;
-        self.note_key();
         if self.has_key || self.request.key_retention_ms.is_some() {
             check_once_key(&self.request.key)?;
         }

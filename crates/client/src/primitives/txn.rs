@@ -22,9 +22,7 @@ use crate::jobs::delivery::Delivery;
 use crate::jobs::queue::NewJob;
 use crate::once::idempotent::{Attempt, Idempotent, StoredResult};
 use crate::once::key::check_once_key;
-use crate::once::scope::{
-    CONFIRMATION, COUNTER_CHANGE, NEXT_NUMBER, note_keyless_call, parent_job,
-};
+use crate::once::scope::parent_job;
 use crate::primitives::kv::LockProof;
 use crate::primitives::reservation::{Reservation, Reserve};
 use crate::transport::client::Client;
@@ -224,12 +222,6 @@ pub struct Step {
 
 impl From<Op> for Step {
     fn from(wire: Op) -> Self {
-        match &wire {
-            Op::CounterAdd(_) | Op::CounterSet(_) => note_keyless_call(COUNTER_CHANGE),
-            Op::SequenceNext(_) => note_keyless_call(NEXT_NUMBER),
-            Op::ReservationConfirm(_) => note_keyless_call(CONFIRMATION),
-            _ => {}
-        }
         Self { wire, mistake: None }
     }
 }

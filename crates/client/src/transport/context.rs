@@ -9,15 +9,19 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::transport::client::Client;
-use crate::transport::error::Error;
+use crate::transport::error::{Error, Problem};
 
 /// The begun work that a call belongs to. `path` is the path of the call's method.
 pub(crate) trait CallContext: Any + Send + Sync {
     /// Refuses a change that the work may no longer make.
-    fn check_change(&self, path: &str) -> Result<(), Error>;
+    fn check_change(&self, path: &str, body: &Bytes) -> Result<(), Error>;
+
+    /// Receives the server's final refusal of a change.
+    fn note_refusal(&self, problem: &Problem);
 
     /// Whether a call that has failed may be sent again.
     fn may_resend(&self, path: &str) -> bool;
@@ -33,6 +37,10 @@ pub(crate) trait CallContext: Any + Send + Sync {
 /// A lock that begun work has acquired.
 pub(crate) trait HeldLock: Send + Sync {
     fn is_lost(&self) -> bool;
+
+    /// Notes that a step is called under the lock. Returns the lock's name if that is the first
+    /// step, and the lock does not allow steps.
+    fn note_step(&self) -> Option<String>;
 }
 
 tokio::task_local! {

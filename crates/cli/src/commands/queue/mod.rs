@@ -153,8 +153,8 @@ pub(crate) struct EnqueueArgs {
     /// With --merge-key: replace the payload of the waiting job
     #[arg(long, requires = "merge_key", conflicts_with_all = ["unique", "key"])]
     replace: bool,
-    /// With --merge-key: keep the payload of the waiting job, and drop this one
-    #[arg(long, requires = "merge_key", conflicts_with_all = ["replace", "unique", "key"])]
+    /// With either key: keep the payload of the first job, and drop this one
+    #[arg(long, requires = "keys", conflicts_with_all = ["replace", "unique"])]
     keep_first: bool,
     /// With either key: fail if there is such a job (exit code 10)
     #[arg(long, requires = "keys")]
@@ -258,6 +258,12 @@ pub(crate) struct ConfigureArgs {
     /// The period of --rate-limit, 1s at first
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     rate_period: Option<Duration>,
+    /// Deliveries to each tenant in any --tenant-rate-period; 0 means no limit
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    tenant_rate_limit: Option<u64>,
+    /// The period of --tenant-rate-limit, 1s at first
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    tenant_rate_period: Option<Duration>,
     /// Whether a dead job holds up its group until it is retried, cancelled or deleted
     #[arg(long, value_name = "BOOL")]
     dead_blocks_group: Option<bool>,
@@ -547,8 +553,13 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
     let on_duplicate = match (args.replace, args.unique) {
         (true, _) => v1::OnDuplicate::ReplacePayload,
         (_, true) => v1::OnDuplicate::Error,
+        _ if args.keep_first && args.key.is_some() => v1::OnDuplicate::KeepFirst,
         _ => v1::OnDuplicate::ReturnExisting,
     };
+    // The keys of lines are their numbers, so a changed list would lose its new lines in silence.
+    if args.lines && on_duplicate == v1::OnDuplicate::KeepFirst {
+        return Err(Failure::usage("--lines cannot be combined with --key and --keep-first"));
+    }
     if let Some(key) = &args.key {
         tenure_client::check_once_key(key)?;
     }
@@ -603,6 +614,8 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
         cleanup: if args.no_cleanup { Some(String::new()) } else { args.cleanup },
         rate_limit: args.rate_limit,
         rate_period_ms: args.rate_period.map(|period| period.as_millis() as u64),
+        tenant_rate_limit: args.tenant_rate_limit,
+        tenant_rate_period_ms: args.tenant_rate_period.map(|period| period.as_millis() as u64),
         dead_blocks_group: args.dead_blocks_group,
         paused: (args.pause || args.resume).then_some(args.pause),
         ..Default::default()

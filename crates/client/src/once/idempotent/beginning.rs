@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::attempt::{Attempt, AttemptInner, AttemptState, keep_alive};
 use super::settling::SettleHook;
 use super::{BeginOutcome, Idempotent, TTL_MIN};
-use crate::once::scope::{Abandonment, note_keyed_call, parent_job};
+use crate::once::scope::{Abandonment, parent_job};
 use crate::transport::abandoned::{undo, undo_if_lost, undo_persistently};
 use crate::transport::client::CallPlan;
 use crate::transport::clock::{BootTime, millis};
@@ -33,7 +33,6 @@ impl Idempotent {
     /// [`Code::Invalid`].
     pub async fn begin(&self, key: &str) -> Result<BeginOutcome, Error> {
         Abandonment::current().check()?;
-        note_keyed_call("`once`");
 
         let mut settle = self.settle.as_ref();
         if settle.is_some() && self.request.on_unknown() != OnUnknown::Ask {

@@ -25,7 +25,7 @@ use sha2::{Digest, Sha256};
 use tenure_wire::tenure::v1::{self, OnUnknown};
 
 use crate::once::failure::Declaration;
-use crate::once::scope::{note_keyed_call, parent_job};
+use crate::once::scope::parent_job;
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::clock::millis;
 use crate::transport::declare::{mirror, setters, unless_zero};
@@ -285,8 +285,6 @@ impl Idempotent {
     }
 
     pub(crate) fn once(&self, key: &str, result: StoredResult) -> v1::IdempotencyOnceRequest {
-        note_keyed_call("`once`");
-
         let v1::IdempotencyBeginRequest { scope, fingerprint, retention_ms, note, .. } =
             self.request.clone();
         v1::IdempotencyOnceRequest {

@@ -74,7 +74,7 @@ impl Client {
         if plan.changes
             && let Some(context) = context::current()
         {
-            context.check_change(path)?;
+            context.check_change(path, &body)?;
         }
 
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
@@ -102,6 +102,9 @@ impl Client {
                     let problem = Problem::from(error);
                     if !tries.should_retry_refusal(&problem) {
                         self.record_response();
+                        if let Some(context) = context::current() {
+                            context.note_refusal(&problem);
+                        }
                         return Err(tries.refused(problem));
                     }
 
