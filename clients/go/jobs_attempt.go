@@ -48,7 +48,7 @@ type jobAttempt struct {
 	names     map[string]bool // every name that the attempt has used
 	running   []*workScope    // each step, Once and wait in progress, the oldest first
 	keyedCall string          // a call outside of steps that has used a key
-	keyless   string          // describes a change outside of steps that a restart would repeat
+	repeated  string          // describes a change outside of steps that a restart would repeat
 	failures  map[string]int  // for each step that has failed, how many had begun by then
 
 	// What a cleanup has asked about its ended job.
@@ -67,7 +67,9 @@ const (
 	stepKind    scopeKind = "step"
 	onceKind    scopeKind = "Once"
 	waitKind    scopeKind = "wait"
-	outcomeKind scopeKind = "outcome of" // a cleanup reads a step of its ended job
+	outcomeKind scopeKind = "outcome of" // a cleanup reads a step or a wait of its ended job
+	patchKind   scopeKind = "patch"
+	retireKind  scopeKind = "retirement of"
 )
 
 // isStep includes the read of an outcome, which is a step without work.
@@ -102,6 +104,7 @@ func newJobAttempt(ctx context.Context, job *Job, report func(error)) *jobAttemp
 	a.root = &workScope{attempt: a}
 	if job.Ended != nil {
 		a.endedSteps = slices.Clone(job.Ended.Steps)
+		job.Ended.cleanup = a
 	}
 	return a
 }
@@ -229,7 +232,7 @@ func (a *jobAttempt) mistakeIn(call *workScope) error {
 	return nil
 }
 
-// noteAsked records that a cleanup has got the outcome of a step.
+// noteAsked records that a cleanup has got the outcome of a step, or ignores it.
 func (a *jobAttempt) noteAsked(step string, hadNoEffect bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -266,7 +269,8 @@ func (a *jobAttempt) checkMissedStep() error {
 	}
 	return invalid("the step `%[1]s` never began, but the cleanup has not asked about %[2]s, "+
 		"which did. If `%[1]s` is misspelt, correct it. "+
-		"Otherwise ask about each of those steps too, by its name", a.missedStep, listed)
+		"Otherwise ask about each of those steps too, by its name, "+
+		"or name those that need no undoing in `job.Ended.Ignore`", a.missedStep, listed)
 }
 
 // checkMayWait returns why the job could not be suspended here. The caller holds the mutex.
@@ -291,12 +295,12 @@ func (a *jobAttempt) checkMayWait(wait *workScope) error {
 	return nil
 }
 
-// keylessChange describes a change after which a wait may continue, but not begin. A job that is
+// repeatedChange describes a change after which a wait may continue, but not begin. A job that is
 // already asleep must not die of a new rule.
-func (a *jobAttempt) keylessChange() string {
+func (a *jobAttempt) repeatedChange() string {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.keyless
+	return a.repeated
 }
 
 // noteOutsideStep remembers the first call of a kind, unless it is inside a step, which a restarted
@@ -351,11 +355,7 @@ func (s *workScope) active() *workScope {
 
 // endAttempt ends the scopes around a step or a wait, and returns the error for its caller.
 func (s *workScope) endAttempt(err error) error {
-	a := s.attempt
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	s.endLocked(err)
+	s.end(err)
 	if err == errSuspended {
 		return fmt.Errorf("tenure: %w: the job is suspended for `%s`", ErrAttemptEnded, s.name)
 	}
@@ -364,6 +364,12 @@ func (s *workScope) endAttempt(err error) error {
 
 func (s *workScope) attemptEndedBy(err error) error {
 	return fmt.Errorf("tenure: %w at %v: %w", ErrAttemptEnded, s, err)
+}
+
+func (s *workScope) end(err error) {
+	s.attempt.mu.Lock()
+	defer s.attempt.mu.Unlock()
+	s.endLocked(err)
 }
 
 // endLocked ends this scope and all around it. The first error stays, unless a mistake follows.
@@ -407,7 +413,7 @@ func (s *workScope) admitChange(call string, body Fields) error {
 	defer s.attempt.mu.Unlock()
 
 	s.noteOutsideStep(&s.attempt.keyedCall, keyedCallIn(call, body))
-	s.noteOutsideStep(&s.attempt.keyless, keylessChangeIn(call, body))
+	s.noteOutsideStep(&s.attempt.repeated, repeatedChangeIn(call, body))
 	return s.changeRefusal(call)
 }
 
@@ -591,7 +597,7 @@ type handlerState struct {
 	isAbandoned atomic.Bool
 
 	openHolds atomic.Int32 // reservations that are neither confirmed nor cancelled
-	locks     sync.Map     // has a key for each heldLock of the handler or its steps
+	locks     sync.Map     // for each heldLock of the handler or its steps: whether a step has followed
 }
 
 func (h *handlerState) observe(ctx context.Context) context.Context { return observedContext{ctx, h} }
@@ -622,7 +628,7 @@ func (h *handlerState) openHold() (closeHold func()) {
 	return sync.OnceFunc(func() { h.openHolds.Add(-1) })
 }
 
-func (h *handlerState) noteLock(lock heldLock)   { h.locks.Store(lock, nil) }
+func (h *handlerState) noteLock(lock heldLock)   { h.locks.Store(lock, false) }
 func (h *handlerState) forgetLock(lock heldLock) { h.locks.Delete(lock) }
 
 // holdsLock reports whether the handler has taken a lock and not released it, even if that is lost.
@@ -631,6 +637,17 @@ func (h *handlerState) holdsLock() bool {
 		return true
 	}
 	return false
+}
+
+// beginStepUnderLocks returns the name of a lock under which this is the first step, or "". Only
+// the first step is refused, because refusing a later one would leave the work half done.
+func (h *handlerState) beginStepUnderLocks() (name string) {
+	for lock := range h.locks.Range {
+		if isFirst := h.locks.CompareAndSwap(lock, false, true); isFirst {
+			name = max(name, lock.(heldLock).nameIfRefusesSteps())
+		}
+	}
+	return name
 }
 
 // lateOutcome returns the outcome of a handler that has returned nil after its context had ended.

@@ -28,6 +28,19 @@ type EndedJob struct {
 	MayHaveRun bool `json:"may_have_run"`
 	// EffectKey is the job's own, by which to look such an effect up.
 	EffectKey string `json:"effect_key"`
+
+	cleanup *jobAttempt // nil if a test of the handler has made this value
+}
+
+// Ignore declares that these steps need no undoing, so the cleanup counts as having asked about
+// them: see [OutcomeOf]. It makes no call, and an unknown outcome stays unknown.
+func (e *EndedJob) Ignore(steps ...string) {
+	if e.cleanup == nil {
+		return
+	}
+	for _, step := range steps {
+		e.cleanup.noteAsked(step, false)
+	}
 }
 
 // JobCleanup is the cleanup of a job that has ended badly. It is a preview.
@@ -81,7 +94,7 @@ func (o StepOutcome[T]) checked() StepOutcome[T] {
 //
 // A misspelt name looks like a step that never began. So after asking about such a step, the
 // cleanup must also have asked about all of job.Ended.Steps before its next step, and before it
-// returns nil. Otherwise it becomes a dead letter.
+// returns nil. Otherwise it becomes a dead letter. [EndedJob.Ignore] counts as asking.
 //
 // An unknown outcome is never guessed. If settle is nil, the cleanup waits for a person's decision.
 // Otherwise its verdict is stored, and NotDone means that the step has had no effect.
@@ -100,7 +113,7 @@ func OutcomeOf[T any](
 			return mistake(invalid("OutcomeOf needs a cleanup, but this is an ordinary job"))
 		}
 
-		reply, err := readOutcome[T](job.withHandlerWork(ctx), scope, settle)
+		reply, err := readOutcome[T](job.withHandlerWork(ctx), scope, Fields{"name": step}, settle)
 		if err == nil {
 			outcome, err = decodeOutcome[T](scope, reply)
 		}
@@ -114,16 +127,51 @@ func OutcomeOf[T any](
 	return outcome, err
 }
 
+// ReceivedBy tells a cleanup which value was sent to job.Ended under the name of a wait, decoded as
+// in [WaitFor]. If there is none, ok is false. This is a preview.
+//
+// It has the rules and errors of [OutcomeOf]. The cleanup becomes a dead letter if the value is not
+// a T, or is no longer stored.
+func ReceivedBy[T any](ctx context.Context, job *Job, wait string) (value T, ok bool, _ error) {
+	if job.attempt == nil {
+		return value, false, invalid("ReceivedBy needs a job that a Worker has delivered")
+	}
+
+	err := job.attempt.run(ctx, outcomeKind, wait, func(scope *workScope) error {
+		if job.Ended == nil {
+			return mistake(invalid("ReceivedBy needs a cleanup, but this is an ordinary job"))
+		}
+
+		reply, err := readOutcome[T](job.withHandlerWork(ctx), scope, Fields{"name": wait, "wait": true}, nil)
+		switch {
+		case errors.Is(err, ErrResultNotRetained):
+			return mistake(err)
+		case err != nil:
+			return job.handleBeginError(wait, err)
+		case reply.Outcome == "no-value":
+			return nil
+		case reply.Outcome != "received":
+			return unexpectedOutcomeError(reply.Outcome)
+		}
+
+		value, err = decodeWaitValue[T](job, wait, reply.Value)
+		ok = err == nil
+		return err
+	})
+	return value, ok, err
+}
+
 type outcomeResponse struct {
 	replay
 	Outcome string
+	Value   string // of a wait
 	Record  unknownRecord
 }
 
 // readOutcome returns a known outcome, or an error. It is a supervised task, so that an outage does
 // not stop the handler.
 func readOutcome[T any](
-	ctx context.Context, scope *workScope, settle Settle,
+	ctx context.Context, scope *workScope, question Fields, settle Settle,
 ) (reply outcomeResponse, err error) {
 	defer observeFailure(ctx, &err)
 	task, err := scope.supervise(ctx, workOptions{})
@@ -135,7 +183,7 @@ func readOutcome[T any](
 
 	// The calls need no request id, because a repeat is harmless.
 	job := scope.attempt.job
-	body := job.receipt().with(Fields{"name": scope.name})
+	body := job.receipt().with(question)
 	err = job.client.Read(ctx, "jobs:step-outcome", body, &reply)
 
 	if err == nil && reply.Outcome == "unknown" && settle != nil {
@@ -176,7 +224,11 @@ func decodeOutcome[T any](scope *workScope, reply outcomeResponse) (StepOutcome[
 	case "no-effect":
 		return notDone, nil
 	}
-	return StepOutcome[T]{}, fmt.Errorf("tenure: the server has sent the unexpected outcome %q", reply.Outcome)
+	return StepOutcome[T]{}, unexpectedOutcomeError(reply.Outcome)
+}
+
+func unexpectedOutcomeError(outcome string) error {
+	return fmt.Errorf("tenure: the server has sent the unexpected outcome %q", outcome)
 }
 
 func decodeDone[T any](scope *workScope, stored *replay) (StepOutcome[T], error) {

@@ -142,3 +142,27 @@ func TestAMissedStepListsAtMostTenOthers(t *testing.T) {
 		t.Errorf("the error is %v", err)
 	}
 }
+
+func TestACleanupDecodesTheValueOfAWait(t *testing.T) {
+	t.Parallel()
+	type payment struct{ Cents int }
+	client := connect(t)
+	handle := func(ctx context.Context, job *Job) error {
+		client.Job(job.ID).Send(ctx, "paid", payment{700})
+		WaitFor[payment](ctx, job, "paid", 0)
+		return Reject(errors.New("no booking"))
+	}
+
+	cleanup := endBadly(t, client, handle, func(ctx context.Context, job *Job) error {
+		if paid, ok, err := ReceivedBy[payment](ctx, job, "paid"); paid.Cents != 700 || !ok {
+			t.Error(paid, ok, err)
+		}
+		if _, ok, err := ReceivedBy[payment](ctx, job, "tipped"); ok || err != nil {
+			t.Error(ok, err)
+		}
+		ReceivedBy[int](ctx, job, "paid")
+		return nil
+	})
+
+	wantsDead(t, EnqueuedJob{JobHandle: client.Job(cleanup.ID)}, "the wait `paid` does not have the type int")
+}

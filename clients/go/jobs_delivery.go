@@ -31,7 +31,7 @@ type Job struct {
 	Queue       string            // the queue that has delivered the job
 	Payload     []byte            // at most 256 KiB
 	Attempt     int               // 1 for the first attempt
-	MaxAttempts int               // the number of attempts before it becomes a dead letter
+	MaxAttempts int               // the number of its last attempt, which completed steps raise
 	LastError   string            // the error of the previous attempt
 	Headers     map[string]string // what the producer has set with Headers
 	ScheduledAt time.Time         // the tick of the schedule that has made it, or the zero time
@@ -43,6 +43,7 @@ type Job struct {
 	client       *Client
 	lease        workLease
 	progress     progressReporter
+	group        string
 	stepScope    string
 	cleanupQueue string // gets a cleanup if this job ends badly; may be empty
 	result       []byte // JSON, or nil if there is none
@@ -69,7 +70,7 @@ func (j *Job) logFields(more ...any) []any {
 func (j *Job) UnmarshalJSON(text []byte) error {
 	var wire struct {
 		ID, Queue    string
-		Key          string
+		Key, Group   string
 		EffectKey    string `json:"effect_key"`
 		StepScope    string `json:"step_scope"`
 		Token        uint64 `json:"token,string"`
@@ -104,6 +105,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.Tracestate = wire.Tracestate
 	j.Ended = wire.Ended
 	j.cleanupQueue = wire.CleanupQueue
+	j.group = wire.Group
 	j.stepScope = wire.StepScope
 	j.lease.ttl = millis(wire.Visibility)
 	return nil

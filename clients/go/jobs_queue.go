@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -18,15 +19,25 @@ func (Fields) forJob()      {}
 func (Fields) forQueue()    {}
 func (Fields) forSchedule() {}
 
+// checkedFields are fields that their call refuses if err is set.
+type checkedFields struct {
+	Fields
+	err error
+}
+
+func (c checkedFields) apply(o *options) error { return cmp.Or(c.err, c.Fields.apply(o)) }
+
 // Delay delivers the job after this time. A negative delay counts as 0.
-func Delay(delay time.Duration) JobOption { return Fields{"delay_ms": max(delay.Milliseconds(), 0)} }
+func Delay[D Duration](delay D) JobOption {
+	return checkedFields{Fields{"delay_ms": max(wholeMillis(delay), 0)}, checkUnit("Delay", delay)}
+}
 
 // At delivers the job at this time or later: at most 366 days ahead. With Delay, it is ErrInvalid.
 func At(at time.Time) JobOption { return Fields{"run_at_unix_ms": max(at.UnixMilli(), 0)} }
 
 // IdempotencyKey identifies a job in its queue, or a reservation in its pool, so that a repeat does
 // not add another. It has at most 512 bytes, and stays used for the KeyRetention. A repeat with
-// another payload or quantity gets ErrMismatch.
+// another payload or quantity gets ErrMismatch, unless a job has OnDuplicateFirst.
 func IdempotencyKey(key Key) KeyOption { return keyOption{"key", key} }
 
 type keyOption struct {
@@ -58,6 +69,10 @@ func OnDuplicateReplace() JobOption { return Fields{"on_duplicate": "REPLACE_PAY
 // OnDuplicateReturn returns the earlier job, which keeps its payload.
 func OnDuplicateReturn() JobOption { return Fields{"on_duplicate": "RETURN_EXISTING"} }
 
+// OnDuplicateFirst is like OnDuplicateReturn, even if the job with this IdempotencyKey has another
+// payload. Use it if a retry may build a different payload, such as one with the current time.
+func OnDuplicateFirst() JobOption { return Fields{"on_duplicate": "KEEP_FIRST"} }
+
 // OnDuplicateError returns ErrDuplicate if the IdempotencyKey or MergeKey is taken, instead of the
 // earlier job.
 func OnDuplicateError() JobOption { return Fields{"on_duplicate": "ERROR"} }
@@ -66,7 +81,8 @@ func OnDuplicateError() JobOption { return Fields{"on_duplicate": "ERROR"} }
 func Tenant(tenant string) JobOption { return Fields{"tenant": tenant} }
 
 // MaxAttempts is the number of attempts before the job becomes a dead letter, from 1 to 1,000. The
-// default is the queue's setting, initially 20.
+// default is the queue's setting, initially 20. An attempt that completes a new step does not
+// count, unless the limit is 1.
 type MaxAttempts int
 
 func (m MaxAttempts) apply(o *options) error { return Fields{"max_attempts": int(m)}.apply(o) }
@@ -79,8 +95,11 @@ func (MaxAttempts) forSchedule() {}
 func Headers(headers map[string]string) JobOption { return Fields{"headers": headers} }
 
 // ExpireAfter makes the job a dead letter if it is not delivered within this time of its enqueue:
-// at most 366 days. By default, there is no limit.
-func ExpireAfter(limit time.Duration) JobOption { return Fields{"ttl_ms": limit.Milliseconds()} }
+// at most 366 days. By default, there is no limit. It does not apply once a step is done or may be,
+// or a wait has begun.
+func ExpireAfter[D Duration](limit D) JobOption {
+	return checkedFields{Fields{"ttl_ms": wholeMillis(limit)}, checkUnit("ExpireAfter", limit)}
+}
 
 // Group runs the jobs of a group one after the other, in order.
 func Group(group string) JobOption { return Fields{"group": group} }
@@ -334,11 +353,21 @@ func (e *EnqueueManyError) Unwrap() error { return e.Err }
 // RateLimit limits a queue to this many deliveries in any period, over all workers and including
 // retries. They are spread evenly. With 0 deliveries, which is the default, there is no limit. The
 // period is from 100 ms to a day.
-func RateLimit(deliveries int, period time.Duration) QueueOption {
+func RateLimit[D Duration](deliveries int, period D) QueueOption {
+	return checkedFields{rateFields("rate", deliveries, period), checkUnit("RateLimit", period)}
+}
+
+// TenantRateLimit is like RateLimit, but applies to each Tenant of a queue. A tenant at its limit
+// delays no other, and jobs without a tenant have no such limit.
+func TenantRateLimit[D Duration](deliveries int, period D) QueueOption {
+	return checkedFields{rateFields("tenant_rate", deliveries, period), checkUnit("TenantRateLimit", period)}
+}
+
+func rateFields[D Duration](prefix string, deliveries int, period D) Fields {
 	if deliveries == 0 {
-		return Fields{"rate_limit": 0}
+		return Fields{prefix + "_limit": 0}
 	}
-	return Fields{"rate_limit": deliveries, "rate_period_ms": period.Milliseconds()}
+	return Fields{prefix + "_limit": deliveries, prefix + "_period_ms": wholeMillis(period)}
 }
 
 // InFlight is how many jobs of a queue can run at once. With 0, the default, there is no limit.
@@ -349,19 +378,12 @@ func TenantInFlight(jobs int) QueueOption { return Fields{"tenant_in_flight": jo
 
 // Backoff is the pause after a job's first failure, by default 5 s. It doubles after each further
 // failure, up to longest: by default an hour, and at most a day.
-func Backoff(first, longest time.Duration) QueueOption { return backoff{first, longest} }
-
-type backoff struct{ first, longest time.Duration }
-
-func (b backoff) apply(o *options) error {
-	if lacksUnit(b.first) || lacksUnit(b.longest) {
-		return invalid("a Backoff of %v to %v is too short: write tenure.Backoff(5*time.Second, time.Hour)",
-			b.first, b.longest)
+func Backoff[F, L Duration](first F, longest L) QueueOption {
+	return checkedFields{
+		Fields{"backoff_first_ms": wholeMillis(first), "backoff_max_ms": wholeMillis(longest)},
+		cmp.Or(checkUnit("Backoff", first), checkUnit("Backoff", longest)),
 	}
-	return Fields{"backoff_first_ms": b.first.Milliseconds(), "backoff_max_ms": b.longest.Milliseconds()}.apply(o)
 }
-
-func (backoff) forQueue() {}
 
 // DoneMax is how many done jobs and their results are kept: by default 10,000, at most 1,000,000.
 func DoneMax(jobs int) QueueOption { return Fields{"done_max": jobs} }

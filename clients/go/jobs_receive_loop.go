@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -32,6 +33,8 @@ type receiveLoop struct {
 	handover *handover
 	slots    *slots
 	receiver receiver
+	// groupHolds keep the jobs of abandoned handlers, which have no slots.
+	groupHolds sync.WaitGroup
 
 	failures       int  // how many receives in a row have failed
 	isDisconnected bool // no server is reachable, and the outage has been logged
@@ -92,7 +95,7 @@ func (l *receiveLoop) start(ctx context.Context, jobs []*Job) {
 			if ctx.Err() != nil {
 				l.sendOutcome(ctx, job, errHandover)
 				l.slots.release()
-			} else if isDone := l.process(ctx, l.graceCtx, l.handover, job); isDone {
+			} else if isDone := l.process(ctx, job); isDone {
 				l.slots.finish(job)
 			} else {
 				l.slots.release()

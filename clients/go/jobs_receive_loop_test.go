@@ -298,7 +298,7 @@ func startStale(ctx context.Context, t *testing.T, client *Client, before func(*
 		wasValid = job.Check() == nil
 		return nil
 	})
-	if isDone := worker.process(ctx, t.Context(), new(handover), stale); isDone {
+	if isDone := newReceiveLoop(worker, t.Context(), new(handover)).process(ctx, stale); isDone {
 		stale.stopHeartbeat()
 	}
 	return hasRun, wasValid

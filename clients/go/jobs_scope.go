@@ -4,14 +4,10 @@ package tenure
 // a handler's context. It asks jobs_attempt.go for each decision.
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"reflect"
 	"runtime"
-	"slices"
 	"strings"
 )
 
@@ -44,6 +40,24 @@ func (a *jobAttempt) run(
 
 // callStep marks the goroutine of a step or a wait for readCallStack.
 func callStep(scope *workScope, body func(*workScope) error) error { return body(scope) }
+
+// send makes the call of a wait, a patch or a retirement as a supervised task, so that an outage
+// does not stop the handler. The program cannot cancel the call, because only a wait that the
+// server knows can wake the job.
+func (s *workScope) send(call string, details Fields, reply any) error {
+	job, ctx := s.attempt.job, s.attempt.ctx
+	task, err := job.supervisor.enter(ctx, workOptions{})
+	if err == nil {
+		err = job.client.Change(ctx, call, job.receipt().with(details), reply)
+		task.leave(ctx, err)
+	}
+	if err != nil {
+		return job.handleBeginError(s.name, err)
+	}
+
+	// Another goroutine may have called a step or Once during the request.
+	return s.parent.endedBy()
+}
 
 // begin returns the scope of a new step, Once or wait, which counts as running until finish.
 func (s *workScope) begin(kind scopeKind, name string, stack callStack) (*workScope, error) {
@@ -87,8 +101,8 @@ func (s *workScope) outageEnded(ctx context.Context) {
 // admitCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
 // lease, or reports on work that has begun.
 func (s *workScope) admitCall(call string, body Fields) error {
-	switch _, verb, _ := strings.Cut(call, ":"); verb {
-	case "", "get", "range", "history", "watch", "poll", "heartbeat", "cancel-wait":
+	_, verb, isPost := strings.Cut(call, ":")
+	if !isPost || isReadVerb(verb) || verb == "heartbeat" || verb == "cancel-wait" {
 		return nil
 	}
 	switch call {
@@ -97,106 +111,6 @@ func (s *workScope) admitCall(call string, body Fields) error {
 		return nil
 	}
 	return s.admitChange(call, body)
-}
-
-// updateCall is the name by which a handler's scope knows Update.
-const updateCall = "kv:update"
-
-// keyedCallIn names the call that uses a key in a request, or in a part of a transaction. If there
-// is none, it returns "".
-func keyedCallIn(call string, body Fields) string {
-	hasKey := !lacksKey(body)
-	switch call {
-	case "idempotency:once", "once":
-		return "Once"
-	case "reservations:reserve", "reserve":
-		if hasKey && body["confirm"] == true {
-			return "Take"
-		} else if hasKey {
-			return "Reserve"
-		}
-	case "jobs":
-		if hasKey {
-			return "Enqueue"
-		}
-	case outboxCall:
-		if hasKey {
-			return "AddToOutbox"
-		}
-	case "queues:enqueue", "job_enqueue", "txn:run", "txn", "then", "otherwise":
-		return findInParts(body, keyedCallIn)
-	}
-	return ""
-}
-
-// keylessChangeIn describes a change that happens again whenever a request, or a part of a
-// transaction, is repeated. If there is none, it returns "".
-func keylessChangeIn(call string, body Fields) string {
-	describe := func(what, field string) string { return fmt.Sprintf("%s `%v`", what, body[field]) }
-
-	switch call {
-	case "queues:enqueue", "job_enqueue":
-		if slices.ContainsFunc(requestParts(body["jobs"]), lacksKey) {
-			return describe("an enqueue to", "queue")
-		}
-	case outboxCall:
-		if lacksKey(body) {
-			return describe("an enqueue to", "queue")
-		}
-	case updateCall:
-		return describe("an update of the key", "key")
-	case "counters:add", "counter_add", "counters:set", "counter_set":
-		return describe("a change of the counter", "name")
-	case "sequences:next", "sequence_next":
-		return describe("a change of the sequence", "name")
-	case "reservations:confirm", "reservation_confirm":
-		return describe("a change of the pool", "pool")
-	case "reservations:reserve", "reserve":
-		if lacksKey(body) && body["confirm"] == true {
-			return describe("a change of the pool", "pool")
-		}
-	case "pools:restock", "pool_restock", "pools:return", "pool_return":
-		if lacksKey(body) {
-			return describe("a change of the pool", "name")
-		}
-	case "txn:run", "txn", "then", "otherwise":
-		return findInParts(body, keylessChangeIn)
-	}
-	return ""
-}
-
-func lacksKey(body Fields) bool { return body["key"] == nil || body["key"] == "" }
-
-// findInParts returns the first text that describe has for a part of a request.
-func findInParts(body Fields, describe func(name string, part Fields) string) string {
-	for name, value := range body {
-		for _, part := range requestParts(value) {
-			if found := describe(name, part); found != "" {
-				return found
-			}
-		}
-	}
-	return ""
-}
-
-// requestParts returns the objects in a field. A raw call may have any type that JSON can encode.
-func requestParts(value any) []Fields {
-	switch value := value.(type) {
-	case nil, string, []byte, bool, int, int64, uint64, float64:
-		return nil
-	case Fields:
-		return []Fields{value}
-	case []Fields:
-		return value
-	}
-
-	text, _ := json.Marshal(value) // the call itself reports an error
-	var parts []Fields
-	if bytes.HasPrefix(text, []byte("{")) {
-		text = slices.Concat([]byte("["), text, []byte("]"))
-	}
-	json.Unmarshal(text, &parts) // anything but objects has no parts
-	return parts
 }
 
 // callStack says what a goroutine is running. Its context cannot: goroutines share one, and a

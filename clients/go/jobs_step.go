@@ -12,8 +12,10 @@ import (
 // Step runs one effect of a job once, and returns its stored value, encoded as in [OnceJSON]. Work
 // that has no value returns struct{}. Each step has its own effect key.
 //
-// Steps are found by name, so never rename one. If a new step would begin although the handler has
-// skipped one that is done, the job stops until someone decides: see [Inserted].
+// Steps are found by name. If a new step would begin although the handler has skipped one that is
+// done, the job stops until its code is corrected. So declare a change with [Patched] or [Retire].
+//
+// Take a lock inside a step, and not around one: see [AroundSteps].
 //
 // A name has 1 to 128 bytes, without commas or control characters, and a job has at most 100. An
 // invalid name or option, or a name that is used twice in one attempt, is ErrInvalid, and makes the
@@ -60,7 +62,8 @@ func Step[T any](
 }
 
 // Inserted marks a step that a deployment adds before existing ones. It may begin before a job's
-// done steps are replayed, and stops no job if a rollback removes it.
+// done steps are replayed, and stops no job if a rollback removes it. It also runs for jobs that
+// have passed its place. To spare those, use [Patched] instead.
 const Inserted = insertedOption(true)
 
 type insertedOption bool
@@ -89,6 +92,9 @@ func runStep[T any](
 	o.step = name
 	o.scope = job.stepScope
 	o.fields["job_id"], o.fields["job_token"] = job.ID, job.Token
+	if lock := job.handler.beginStepUnderLocks(); lock != "" {
+		o.fields["under_lock"] = lock
+	}
 	if o.onUnknown == Retry {
 		o.afterFailure = func(cause error) { job.warnOfRepeat(o, cause) }
 	}

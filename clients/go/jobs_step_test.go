@@ -59,7 +59,7 @@ func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
 
 	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		hold, _ := client.Reserve(ctx, name, 1)
-		lock, _ := client.Lock(ctx, name)
+		lock, _ := client.Lock(ctx, name, AroundSteps)
 		for i, err := range []error{
 			errorOf(Step(ctx, job, "charge", failing(ErrConflict), Retry)),
 			errorOf(Step(context.Background(), job, "restock", returning(""))),
@@ -204,8 +204,9 @@ func TestAContextThatOutlivesItsWorkRefusesNoChanges(t *testing.T) {
 func TestADelayOutOfRangeStillMeansThatNothingWasDone(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
+	const longest = time.Duration(math.MaxInt64)
 	for _, busy := range []error{
-		Snooze(math.MaxInt64), RetryableAfter(math.MinInt64, nil), RetryableAfter(math.MaxInt64, nil),
+		Snooze(longest), RetryableAfter(-longest, nil), RetryableAfter(longest, nil),
 	} {
 		added := startJobWithAttempts(t, client, 2, func(ctx context.Context, job *Job) error {
 			_, err := Step(ctx, job, "charge", failing(busy))
@@ -506,4 +507,58 @@ func TestEachRemedyStoresADeclineWithoutAWarning(t *testing.T) {
 			log.wants(t, repeatWarning, 0)
 		}
 	}
+}
+
+func TestOnlyAnExclusiveLockOfTheHandlerRefusesAStep(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	chargeUnderLock := func(options ...LockOption) EnqueuedJob {
+		return startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
+			lock, err := client.Lock(ctx, unique(), options...)
+			if err != nil {
+				return err
+			}
+			defer lock.Release(ctx)
+			Step(ctx, job, "charge", returning("paid"))
+			return nil
+		})
+	}
+
+	wantsDead(t, chargeUnderLock(), "inside the step")
+	wantsDead(t, chargeUnderLock(Permits(1, 1)), "inside the step")
+	for _, option := range []LockOption{AroundSteps, Shared(), Permits(1, 2)} {
+		wantsDone(t, chargeUnderLock(option))
+	}
+}
+
+func TestALockInsideOtherWorkRefusesNoStep(t *testing.T) {
+	t.Parallel()
+	client, queue := connect(t), unique()
+	leader, err := client.Leader(t.Context(), unique())
+	check(t, err)
+	lockWhile := func(do func()) stepWork {
+		return func(ctx context.Context, _ Attempt) (string, error) {
+			lock, err := client.Lock(ctx, unique())
+			do()
+			if err != nil {
+				return "", err
+			}
+			return "", lock.Release(ctx)
+		}
+	}
+
+	startWorkerUnder(leader.Context(), t, client.Worker(queue, func(ctx context.Context, job *Job) error {
+		Step(ctx, job, "debit", lockWhile(func() {}))
+
+		meet := make(chan bool)
+		go client.Once(ctx, unique(), lockWhile(func() { meet <- true; meet <- true }), Scope("audit"))
+		<-meet
+		Step(ctx, job, "mail", returning("sent"))
+		<-meet
+		return nil
+	}))
+	added, err := client.Enqueue(t.Context(), queue, nil)
+	check(t, err)
+
+	wantsDone(t, added)
 }

@@ -263,7 +263,7 @@ func TestALockPutsOffAHandoverWhileAnotherStepFits(t *testing.T) {
 	client.log = slog.New(slog.NewTextHandler(log, nil))
 
 	added := runOnStoppingWorker(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
-		lock, err := client.Lock(ctx, unique())
+		lock, err := client.Lock(ctx, unique(), AroundSteps)
 		check(t, err)
 		defer lock.Release(ctx)
 

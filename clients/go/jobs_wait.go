@@ -23,7 +23,7 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 // arrived earlier. If the timeout passes first, ok is false. Every attempt gets the same outcome.
 // Waits are a preview.
 //
-// The timeout counts from the first call, and is at most 366 days. With 0 or less, WaitFor only
+// The timeout counts from the first call, and is at most ten years. With 0 or less, WaitFor only
 // takes a value that has already arrived. The name follows the rules of a [Step].
 //
 // Until the outcome is known, the job is suspended, which needs no worker and uses no attempt.
@@ -36,50 +36,72 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 //   - It is called inside a step, Once or Settle. The outcome of that work is then unknown.
 //   - The handler holds a Lock or an unconfirmed Reservation.
 //   - The handler has called Once, or Enqueue, Take or Reserve with a key, outside of a step.
-//   - The wait has not begun in an earlier attempt, and follows any other Enqueue, an Update, or a
-//     change of a counter, a sequence or a pool, outside of a step.
+//   - The wait has not begun in an earlier attempt, and follows any other change outside of a step
+//     that a restart would repeat, such as an Enqueue, an Update, an Add or a schedule's Run.
 //
 // It also becomes a dead letter if the value is not a T.
-func WaitFor[T any](ctx context.Context, job *Job, name string, timeout time.Duration) (value T, ok bool, err error) {
-	details := Fields{"timeout_ms": max(timeout.Milliseconds(), 0)}
-	err = job.wait(ctx, name, details, func(text string) error {
-		if err := decodeJSONOrText(text, &value); err != nil {
-			return mistake(fmt.Errorf("tenure: the value of the wait `%s` does not have the type %v: %w: "+
-				"change its type, and continue with `%s`", name, reflect.TypeFor[T](), err, job.retryCommand()))
-		}
-		ok = true
-		return nil
+//
+// A new wait stops the job if the handler has skipped a done step or an earlier wait: see [Patched]
+// and [Retire].
+func WaitFor[T any, D Duration](
+	ctx context.Context, job *Job, name string, timeout D,
+) (value T, ok bool, _ error) {
+	details := checkedFields{Fields{"timeout_ms": max(wholeMillis(timeout), 0)}, checkUnit("WaitFor", timeout)}
+	err := job.wait(ctx, name, details, func(text string) (err error) {
+		value, err = decodeWaitValue[T](job, name, text)
+		ok = err == nil
+		return err
 	})
 	return value, ok, err
 }
 
-// Sleep returns nil once the duration has passed since its first call: at most 366 days. A negative
-// duration counts as 0. Until then, it suspends the job, with the rules and errors of [WaitFor].
-// It is a preview too.
-func Sleep(ctx context.Context, job *Job, name string, duration time.Duration) error {
-	return job.wait(ctx, name, Fields{"timeout_ms": max(duration.Milliseconds(), 0), "sleep": true}, nil)
+func decodeWaitValue[T any](job *Job, name, text string) (value T, _ error) {
+	if err := decodeJSONOrText(text, &value); err != nil {
+		return value, mistake(fmt.Errorf("tenure: the value of the wait `%s` does not have the type %v: %w: "+
+			"change its type, and continue with `%s`", name, reflect.TypeFor[T](), err, job.retryCommand()))
+	}
+	return value, nil
+}
+
+// Sleep returns nil once the duration has passed since its first call: at most ten years. A
+// negative duration counts as 0. Until then, it suspends the job, with the rules and errors of
+// [WaitFor]. It is a preview too.
+func Sleep[D Duration](ctx context.Context, job *Job, name string, duration D) error {
+	details := Fields{"sleep": true, "timeout_ms": max(wholeMillis(duration), 0)}
+	return job.wait(ctx, name, checkedFields{details, checkUnit("Sleep", duration)}, nil)
+}
+
+// SleepUntil is like [Sleep], but ends at a time by the server's clock: at most ten years ahead.
+// Only the time of its first call counts. A time in the past has elapsed at once, but the zero time
+// makes the job a dead letter.
+func SleepUntil(ctx context.Context, job *Job, name string, until time.Time) error {
+	details := checkedFields{Fields: Fields{"sleep": true, "until_unix_ms": max(until.UnixMilli(), 0)}}
+	if until.IsZero() {
+		details.err = invalid("the sleep `%s` has the zero time: pass the time at which it ends", name)
+	}
+	return job.wait(ctx, name, details, nil)
 }
 
 // wait runs a wait or a sleep. It calls decode if a value was received.
-func (j *Job) wait(ctx context.Context, name string, details Fields, decode func(string) error) error {
+func (j *Job) wait(ctx context.Context, name string, details checkedFields, decode func(string) error) error {
 	if j.attempt == nil {
-		return invalid("WaitFor and Sleep need a job that a Worker has delivered")
+		return invalid("waits and sleeps need a job that a Worker has delivered")
 	}
 
 	return j.attempt.run(ctx, waitKind, name, func(scope *workScope) error {
-		change := j.attempt.keylessChange()
+		if details.err != nil {
+			return mistake(details.err)
+		}
+
+		body := details.with(Fields{"name": name})
+		change := j.attempt.repeatedChange()
 		if change != "" {
-			details["resume_only"] = true
+			body["resume_only"] = true
 		}
 
-		reply, err := j.sendWait(name, details)
-		if err != nil {
-			return j.handleBeginError(name, err)
-		}
-
-		// Another goroutine may have called a step or Once during the request.
-		if ended := scope.parent.endedBy(); ended != nil {
-			return ended
+		var reply struct{ State, Value string }
+		if err := scope.send("jobs:wait", body, &reply); err != nil {
+			return err
 		}
 
 		switch {
@@ -94,24 +116,6 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 		}
 		return nil
 	})
-}
-
-type waitResponse struct{ State, Value string }
-
-// sendWait makes the call as a supervised task, so that an outage does not stop the handler. The
-// program cannot cancel the call, because only a wait that the server knows can wake the job.
-func (j *Job) sendWait(name string, details Fields) (reply waitResponse, err error) {
-	ctx := j.attempt.ctx
-	task, err := j.supervisor.enter(ctx, workOptions{})
-	if err != nil {
-		return reply, err
-	}
-
-	body := j.receipt().with(details)
-	body["name"] = name
-	err = j.client.Change(ctx, "jobs:wait", body, &reply)
-	task.leave(ctx, err)
-	return reply, err
 }
 
 func notAloneError(wait, once *workScope) error {

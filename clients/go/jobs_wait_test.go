@@ -110,6 +110,8 @@ func TestAChangeWithoutAKeyMustNotPrecedeANewWait(t *testing.T) {
 		{"a change of the counter", func(ctx context.Context) { client.Transaction().Then(add).Commit(ctx) }},
 		{"a change of the sequence", func(ctx context.Context) { client.Next(ctx, name, 1) }},
 		{"a change of the pool", func(ctx context.Context) { client.Pool(name).Restock(ctx, 1) }},
+		{"a change of the pool", func(ctx context.Context) { client.Pool(name).GiveBack(ctx, 7, 1) }},
+		{"a run of the schedule", func(ctx context.Context) { client.Schedule(name).Run(ctx) }},
 		{"a change of the pool", func(ctx context.Context) {
 			hold, _ := client.Reserve(ctx, name, 1)
 			hold.Confirm(ctx)
@@ -122,6 +124,19 @@ func TestAChangeWithoutAKeyMustNotPrecedeANewWait(t *testing.T) {
 		})
 		wantsDead(t, added, it.description+" `"+name+"` outside of a step")
 	}
+}
+
+func TestASleepRefusesTheZeroTimeButNoOtherPastTime(t *testing.T) {
+	t.Parallel()
+	sleepUntil := func(until time.Time) EnqueuedJob {
+		return startJobWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
+			SleepUntil(ctx, job, "arrival", until)
+			return nil
+		})
+	}
+
+	wantsDead(t, sleepUntil(time.Time{}), "the zero time")
+	wantsDone(t, sleepUntil(time.Unix(-1, 0)))
 }
 
 func TestADroppedValueIsLoggedAndShownInTheStatus(t *testing.T) {

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,8 +36,10 @@ type Worker struct {
 	grace       time.Duration
 	jobTimeout  time.Duration
 	onError     func(error, *Job)
+	optionErr   error // why Run refuses an option
 
 	abandonAfter     time.Duration // equal to the constant abandonAfter, except in tests
+	groupHoldMin     time.Duration // likewise
 	receiveTimeout   time.Duration // likewise
 	hasDroppedResult atomic.Bool
 }
@@ -66,11 +69,22 @@ func Also(queue string, handle func(context.Context, *Job) error) WorkerOption {
 // is an option of both workers and jobs. The default is the queue's setting, initially 30 s.
 type Visibility time.Duration
 
-func (v Visibility) configure(w *Worker) { w.visibility = time.Duration(v) }
+func (v Visibility) configure(w *Worker) {
+	w.visibility = time.Duration(v)
+	w.optionErr = cmp.Or(w.optionErr, v.check())
+}
 
 func (v Visibility) apply(o *options) error {
 	if v != 0 {
 		o.fields["visibility_ms"] = time.Duration(v).Milliseconds()
+	}
+	return v.check()
+}
+
+func (v Visibility) check() error {
+	if v != 0 && v < Visibility(time.Second) {
+		return invalid("Visibility must be at least 1s, not %v: write tenure.Visibility(30 * time.Second)",
+			time.Duration(v))
 	}
 	return nil
 }
@@ -87,15 +101,21 @@ func (Visibility) forSchedule() {}
 //
 // Grace of a Schedule is how late a tick may be before it is skipped: at most a day. By default, it
 // runs however late it is.
-type Grace time.Duration
+func Grace[D Duration](period D) GraceOption { return GraceOption{newDurationOption("Grace", period)} }
 
-func (g Grace) configure(w *Worker) { w.grace = time.Duration(g) }
+// GraceOption is an option of a Worker and of a Schedule.
+type GraceOption struct{ period durationOption }
 
-func (g Grace) apply(o *options) error {
-	return scheduleOption{"grace_ms": time.Duration(g).Milliseconds()}.apply(o)
+func (g GraceOption) configure(w *Worker) {
+	w.grace = g.period.value
+	w.optionErr = cmp.Or(w.optionErr, g.period.err)
 }
 
-func (Grace) forSchedule() {}
+func (g GraceOption) apply(o *options) error {
+	return cmp.Or(g.period.err, scheduleOption{"grace_ms": g.period.value.Milliseconds()}.apply(o))
+}
+
+func (GraceOption) forSchedule() {}
 
 // JobTimeout is the time limit of each attempt, by default 30 minutes. With 0, only the server's
 // limit of 12 hours applies.
@@ -111,8 +131,15 @@ func (Grace) forSchedule() {}
 // ErrLost, and so do Once, Reserve, Lock and Session with its context. Go cannot stop a goroutine,
 // so the handler may overlap the next attempt. If it returns nil after all, that still counts.
 // The goroutines that a stopped handler leaves behind are abandoned too.
-func JobTimeout(limit time.Duration) WorkerOption {
-	return workerOption(func(w *Worker) { w.jobTimeout = limit })
+//
+// If the job has a Group, the worker keeps it while the abandoned handler runs, so that the group's
+// next job does not begin: for one more time limit or a minute, whichever is longer.
+func JobTimeout[D Duration](limit D) WorkerOption {
+	given := newDurationOption("JobTimeout", limit)
+	return workerOption(func(w *Worker) {
+		w.jobTimeout = given.value
+		w.optionErr = cmp.Or(w.optionErr, given.err)
+	})
 }
 
 type jobTimeoutError time.Duration
@@ -157,6 +184,7 @@ func (c *Client) Worker(
 		grace:          30 * time.Second,
 		jobTimeout:     30 * time.Minute,
 		abandonAfter:   abandonAfter,
+		groupHoldMin:   groupHoldMin,
 		receiveTimeout: receiveTimeout,
 	}
 	for _, option := range options {
@@ -191,20 +219,16 @@ func (w *Worker) Run(ctx context.Context) error {
 
 	stop() // begins the grace period if the loop has failed
 	loop.slots.awaitIdle()
+	loop.groupHolds.Wait()
 	return err
 }
 
 func (w *Worker) validate() error {
-	if w.concurrency < 1 || w.visibility != 0 && w.visibility < time.Second || w.grace < 0 {
-		return invalid("a worker needs Concurrency >= 1, Visibility >= 1s and Grace >= 0, not %d, %v and %v",
-			w.concurrency, w.visibility, w.grace)
+	if w.optionErr != nil {
+		return w.optionErr
 	}
-	if lacksUnit(w.grace) {
-		return invalid("a Grace of %v is too short: write tenure.Grace(30 * time.Second)", w.grace)
-	}
-	if w.jobTimeout != 0 && w.jobTimeout < time.Millisecond {
-		return invalid("JobTimeout must be at least 1ms, or 0 for no limit, not %v: "+
-			"write tenure.JobTimeout(10 * time.Minute)", w.jobTimeout)
+	if w.concurrency < 1 {
+		return invalid("Concurrency must be at least 1, not %d", w.concurrency)
 	}
 	if len(w.handlers) < len(w.queues) {
 		return invalid("a worker can have only one handler for each queue, but has the queues %q", w.queues)
@@ -221,14 +245,15 @@ func (w *Worker) stopLimit() time.Duration {
 // process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
 // outcome itself. The heartbeats continue until the outcome is stored. ctx ends when the worker
 // begins to stop.
-func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job *Job) (isDone bool) {
+func (l *receiveLoop) process(ctx context.Context, job *Job) (isDone bool) {
+	w, graceCtx := l.Worker, l.graceCtx
 	traced, endSpan := w.client.traceAttempt(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
 
 	// The supervisor decides whether a lease that may have ended stops the handler.
 	job.handler = &handlerState{stop: stop, onLook: func() { job.supervisor.enforce(handlerWillNotice) }}
-	job.supervisor = newSupervisor(job, handover)
+	job.supervisor = newSupervisor(job, l.handover)
 
 	if err := job.renewIfStale(ctx); err == errHandover {
 		endSpan(nil)
@@ -248,9 +273,8 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 		w.client.log.Warn("tenure: a job is cut off, because the grace period of its worker is over",
 			job.logFields()...)
 	})
-	result, late := w.runHandler(working, job)
+	result, abandoned := w.runHandler(working, job)
 	unwatch()
-	defer job.attempt.noteReported()
 	job.progress.close()
 
 	report := result.toReport()
@@ -265,23 +289,31 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	err := report.outcome
 	endSpan(unlessSnooze(err))
 
+	if abandoned != nil {
+		abandoned.outcome = err
+		if job.group == "" {
+			abandoned.release(graceCtx)
+		} else {
+			l.groupHolds.Go(func() { abandoned.holdGroup(graceCtx) })
+		}
+		return false
+	}
+
+	defer job.attempt.noteReported()
 	switch {
 	case report.isLost:
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
 			job.logFields("error", err)...)
 		job.stopHeartbeat()
-	case late != nil:
-		w.sendOutcome(graceCtx, job, verdict{err, Fields{"abandoned": true}})
-		go w.sendLateOutcome(graceCtx, job, late)
 	case err != nil:
 		w.sendOutcome(graceCtx, job, err)
 	}
 	return err == nil
 }
 
-// runHandler runs the handler under the time limit. If it abandons the handler, it returns the
-// timeout, and a channel for the handler's own result.
-func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, late <-chan handlerResult) {
+// runHandler runs the handler under the time limit. If it abandons the handler, its second result
+// is not nil.
+func (w *Worker) runHandler(ctx context.Context, job *Job) (handlerResult, *abandonedAttempt) {
 	caller := callContextOf(ctx)
 	caller.handler = job.handler
 
@@ -320,14 +352,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		return result, nil
 	case <-abandon:
 		result, isFinal := job.attempt.abandon(timeout)
-		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
-			"and may overlap the next attempt",
-			job.logFields("attempt", job.Attempt)...)
-
-		if isFinal {
-			return result, nil
-		}
-		return result, returned
+		return result, &abandonedAttempt{Worker: w, job: job, isFinal: isFinal, late: returned}
 	}
 }
 
@@ -335,17 +360,6 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 func callHandler(ctx context.Context, job *Job, handle func(context.Context, *Job) error) error {
 	err := handle(job.handler.observe(ctx), job)
 	return rejectIfFailed(readable(err), job)
-}
-
-// sendLateOutcome waits for an abandoned handler. Its attempt has already failed, so another
-// failure needs no report.
-func (w *Worker) sendLateOutcome(ctx context.Context, job *Job, late <-chan handlerResult) {
-	if err := (<-late).err; err == nil {
-		w.sendOutcome(ctx, job, nil)
-	} else if isUnconfirmed(err) {
-		w.report(err, job)
-		w.sendOutcome(ctx, job, err)
-	}
 }
 
 // report logs an error of the handler, and passes it to the hook.

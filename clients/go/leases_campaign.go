@@ -28,7 +28,8 @@ const (
 	termPauseMin = 250 * time.Millisecond
 )
 
-// CampaignOption is an option of RunAsLeader: Value, TTL, Priority, LockDelay or OnStuck.
+// CampaignOption is an option of RunAsLeader: Value, TTL, Priority, LockDelay, OnStuck or
+// AroundSteps.
 type CampaignOption interface {
 	option
 	forCampaign()
@@ -176,7 +177,7 @@ func (p *campaign) acquire(ctx context.Context) (*Lock, error) {
 	}
 
 	waiting := p.options
-	waiting.wait = time.Duration(Forever)
+	waiting.wait = waitForever
 	return p.client.lock(ctx, p.name, waiting, p.noteObstacle)
 }
 

@@ -29,6 +29,7 @@ type Lock struct {
 	name, owner string
 	token       uint64
 	slots       []int
+	allowsSteps bool // it is not exclusive, or has AroundSteps
 
 	work                *begunWork  // nil if it was taken outside of begun work
 	hasWorkFailed       atomic.Bool // the work of its term has returned an error
@@ -80,6 +81,25 @@ func Permits(count, of int) LockOption {
 	return lockOption{"mode": "PERMITS", "permits": count, "of": of}
 }
 
+// isExclusive reports whether a lock with these options has at most one holder.
+func (o options) isExclusive() bool { return o.fields["mode"] == nil || o.fields["of"] == 1 }
+
+// AroundSteps lets a job's handler begin steps while it holds this lock. Otherwise the first new
+// step under an exclusive lock makes the job a dead letter: an error or a crash releases the lock,
+// so another job could get in between two steps. Use it only if that does no harm. If it does, take
+// the lock inside one step, or give the jobs the same Group.
+const AroundSteps = aroundStepsOption(true)
+
+type aroundStepsOption bool
+
+func (a aroundStepsOption) apply(o *options) error {
+	o.isAroundSteps = bool(a)
+	return nil
+}
+
+func (aroundStepsOption) forLock()     {}
+func (aroundStepsOption) forCampaign() {}
+
 // Value is what the holder of an exclusive lock publishes, such as its address: at most 64 KiB. See
 // GetLeader and Publish.
 func Value(value string) ValueOption {
@@ -98,19 +118,20 @@ func (valueOption) forCampaign() {}
 
 // LockDelay keeps others from taking the lock for this long after its loss: at most a minute, by
 // default 0. It suits resources that cannot check tokens. A Release in time causes no delay.
-type LockDelay time.Duration
-
-func (d LockDelay) apply(o *options) error {
-	delay := time.Duration(d)
-	if delay < 0 || lacksUnit(delay) {
-		return invalid("a LockDelay of %v is too short: write tenure.LockDelay(10 * time.Second)", delay)
-	}
-	o.fields["lock_delay_ms"] = delay.Milliseconds()
-	return nil
+func LockDelay[D Duration](delay D) LockDelayOption {
+	return LockDelayOption{newDurationOption("LockDelay", delay)}
 }
 
-func (LockDelay) forLock()     {}
-func (LockDelay) forCampaign() {}
+// LockDelayOption is an option of Lock, Leader and RunAsLeader.
+type LockDelayOption struct{ delay durationOption }
+
+func (d LockDelayOption) apply(o *options) error {
+	o.fields["lock_delay_ms"] = d.delay.value.Milliseconds()
+	return d.delay.err
+}
+
+func (LockDelayOption) forLock()     {}
+func (LockDelayOption) forCampaign() {}
 
 // Priority puts a job, or a caller that waits for a lock, ahead of those with a lower one. The
 // default is 0. For a job, it is from -8 to 7. A lock's holder is never displaced.
@@ -205,7 +226,7 @@ func (c *Client) lock(ctx context.Context, name string, o options, report func(e
 		s.endAtServer().await(cleanupWait)
 		return nil, lost
 	}
-	return s.hold(ctx, name, owner, reply.lockGranted, dedicatedSession), nil
+	return s.hold(ctx, name, owner, o, reply.lockGranted, dedicatedSession), nil
 }
 
 // Lock takes a lock under this session.
@@ -244,7 +265,7 @@ func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, erro
 	}
 
 	// A handler that was abandoned during the wait must not keep the lock.
-	lock := s.hold(ctx, name, owner, reply, sharedSession)
+	lock := s.hold(ctx, name, owner, o, reply, sharedSession)
 	if err := lock.handler.check(); err != nil {
 		lock.Release(ctx)
 		return nil, err
@@ -268,8 +289,11 @@ type lockGranted struct {
 }
 
 // hold creates the Lock for a grant, and registers it with the session and the enclosing work.
-func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, use sessionUse) *Lock {
+func (s *Session) hold(
+	ctx context.Context, name, owner string, o options, granted lockGranted, use sessionUse,
+) *Lock {
 	l := &Lock{session: s, sessionUse: use, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
+	l.allowsSteps = o.isAroundSteps || !o.isExclusive()
 	l.handler = handlerOf(ctx)
 	l.lost, l.released = make(chan struct{}), make(chan struct{})
 	l.life, l.end = context.WithCancelCause(s.ctx)
@@ -437,6 +461,15 @@ func (l *Lock) Context() context.Context { return l.ctx() }
 func (l *Lock) Check() error { return cmp.Or(l.check(), l.handler.check()) }
 
 func (l *Lock) check() error { return cmp.Or(l.session.check(), context.Cause(l.life)) }
+
+func (l *Lock) nameIfRefusesSteps() string {
+	// A Once in another goroutine holds its locks for itself.
+	isInRunningOnce := l.work != nil && l.work.parent != nil && l.work.running.Err() == nil
+	if l.allowsSteps || isInRunningOnce {
+		return ""
+	}
+	return l.name
+}
 
 // wasLost reports whether the lock is lost, or was before its release.
 func (l *Lock) wasLost() bool {

@@ -289,6 +289,8 @@ func (o workOptions) withoutForeignCause(working context.Context, err error) err
 // unstored returns what the caller gets for an error of the work that is not stored as a failure.
 func (o workOptions) unstored(err error) error {
 	switch {
+	case errors.As(err, new(pauseMistake)) && o.step != "":
+		return err
 	case errors.As(err, new(*FailedError)), isRejection(err) && o.step != "":
 		return inconclusiveError{err}
 	case isRejection(err):

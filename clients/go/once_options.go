@@ -72,9 +72,9 @@ func collectWorkOptions[O workOption](all []O) (workOptions, error) {
 	return o, nil
 }
 
-func (t TTL) applyToWork(o *workOptions) error       { return t.apply(&o.options) }
-func (w Wait) applyToWork(o *workOptions) error      { return w.apply(&o.options) }
-func (r Retention) applyToWork(o *workOptions) error { return r.apply(&o.options) }
+func (t TTL) applyToWork(o *workOptions) error        { return t.apply(&o.options) }
+func (w WaitOption) applyToWork(o *workOptions) error { return w.apply(&o.options) }
+func (r Retention) applyToWork(o *workOptions) error  { return r.apply(&o.options) }
 
 // Scope names the kind of work, such as "charge". Once requires it, so that a refund never gets the
 // result of a charge with the same key. The same key in another scope is other work, so never change

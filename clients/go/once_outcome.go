@@ -54,7 +54,11 @@ func RetryableIfRefused(err error) error {
 // job's next attempt: at most 366 days. If the delay is negative, the queue decides.
 //
 // Unlike Snooze, it uses an attempt. In the work of Step or Once, it states that nothing was done.
-func RetryableAfter(delay time.Duration, err error) error {
+func RetryableAfter[D Duration](delay D, err error) error {
+	if unitErr := checkUnit("RetryableAfter", delay); unitErr != nil {
+		return newPauseMistake(unitErr)
+	}
+
 	marked := ErrRetryable
 	if err != nil {
 		marked = fmt.Errorf("%w: %w", ErrRetryable, readable(err))
@@ -63,18 +67,21 @@ func RetryableAfter(delay time.Duration, err error) error {
 	if delay < 0 {
 		return verdict{marked, nil}
 	}
-	return verdict{marked, Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
+	return verdict{marked, Fields{"delay_ms": min(time.Duration(delay), delayMax).Milliseconds()}}
 }
 
 // Snooze returns a job to its queue for this time, at most 366 days, without losing an attempt. If
 // the delay is not positive, the pause is 1 s, and doubles each time in a row, up to a minute.
 //
 // In the work of Step or Once, it also states that this work did nothing, like ErrRetryable.
-func Snooze(delay time.Duration) error {
+func Snooze[D Duration](delay D) error {
+	if err := checkUnit("Snooze", delay); err != nil {
+		return newPauseMistake(err)
+	}
 	if delay <= 0 {
 		return &snoozeError{}
 	}
-	return &snoozeError{Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
+	return &snoozeError{Fields{"delay_ms": min(time.Duration(delay), delayMax).Milliseconds()}}
 }
 
 // snoozeError releases a job, with these fields in the call.
@@ -107,6 +114,16 @@ func rejection(err error) verdict {
 
 // mistake makes a job dead without a cleanup, so that it can be retried after a fix.
 func mistake(err error) error { return verdict{readable(err), Fields{"dead": true}} }
+
+// pauseMistake is what Snooze and RetryableAfter return for an invalid pause. It makes the job
+// dead, but still states that the work has done nothing, so its step can run after a fix.
+type pauseMistake struct{ error }
+
+func newPauseMistake(err error) error {
+	return pauseMistake{mistake(fmt.Errorf("%w: %w", ErrRetryable, err))}
+}
+
+func (p pauseMistake) Unwrap() error { return p.error }
 
 // isMistake reports whether an error shows a fault in the program, and not in its job.
 func isMistake(err error) bool {

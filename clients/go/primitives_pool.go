@@ -140,8 +140,11 @@ func (p Pool) Cancel(ctx context.Context, key Key) error {
 
 // Extend makes the hold that has this key last at least ttl from now. It returns ErrNotFound if
 // there is no hold, and ErrFenced if it is confirmed.
-func (p Pool) Extend(ctx context.Context, key Key, ttl time.Duration) error {
-	return p.changeKey(ctx, "reservations:extend", key, Fields{"pool": p.name, "hold_ms": ttl.Milliseconds()})
+func (p Pool) Extend[D Duration](ctx context.Context, key Key, ttl D) error {
+	if err := checkUnit("Extend", ttl); err != nil {
+		return err
+	}
+	return p.changeKey(ctx, "reservations:extend", key, Fields{"pool": p.name, "hold_ms": wholeMillis(ttl)})
 }
 
 // GiveBack returns whatever is left of the sale that has this key. quantity is that of the whole

@@ -153,6 +153,9 @@ func OpOnce(key Key, scope Scope, changes ...Op) Op { return opOnce(key, scope, 
 
 // OpOnceFor is OpOnce with another retention.
 func OpOnceFor(retention Retention, key Key, scope Scope, changes ...Op) Op {
+	if err := retention.check(); err != nil {
+		return opOnce(key, scope, Fields{"retention_ms": invalidField{err}}, changes)
+	}
 	return opOnce(key, scope, Fields{"retention_ms": time.Duration(retention).Milliseconds()}, changes)
 }
 

@@ -199,8 +199,8 @@ func TestWaitsAndLongCallsAreNotBatched(t *testing.T) {
 		isQuick("watch:poll", Fields{}, 100) || isQuick("sessions:renew", Fields{}, 100) {
 		t.Fatal("only short calls that cannot wait are quick")
 	}
-	for _, wait := range []Wait{Wait(time.Second), Forever} {
-		if isQuick("locks:acquire", options{wait: time.Duration(wait)}.waiting(Fields{}), 100) {
+	for _, wait := range []time.Duration{time.Second, waitForever} {
+		if isQuick("locks:acquire", options{wait: wait}.waiting(Fields{}), 100) {
 			t.Fatalf("a wait of %v is quick", wait)
 		}
 	}
@@ -208,7 +208,7 @@ func TestWaitsAndLongCallsAreNotBatched(t *testing.T) {
 
 func TestAFreeLockTakesOneRoundTrip(t *testing.T) {
 	t.Parallel()
-	for _, wait := range []Wait{0, Forever} {
+	for _, wait := range []WaitOption{Wait(0), Forever} {
 		c := connectWatched(t, nil)
 		lock, err := c.Lock(t.Context(), unique(), TTL(time.Hour), wait)
 		check(t, err)

@@ -144,6 +144,9 @@ func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	if hasWaited := work != nil && retries.failures > 0; hasWaited && !isRetryable(err) {
 		scope.outageEnded(ctx)
 	}
+	if refused, isRefused := err.(*RefusedError); isRefused {
+		return scope.callRefused(r.body, refused)
+	}
 	return err
 }
 

@@ -35,6 +35,8 @@ type callContext struct {
 type callScope interface {
 	// admitCall returns why a call must not be sent, or nil.
 	admitCall(call string, body Fields) error
+	// callRefused returns the caller's error for a call that the server has refused.
+	callRefused(body Fields, refused *RefusedError) error
 	// outageEnded is called before a call returns that has waited out an outage.
 	outageEnded(ctx context.Context)
 }
@@ -55,12 +57,17 @@ type leaseHolder interface {
 }
 
 // heldLock is a lock that running work has taken.
-type heldLock interface{ wasLost() bool }
+type heldLock interface {
+	wasLost() bool
+	// nameIfRefusesSteps returns the lock's name if no new step may begin under it, or else "".
+	nameIfRefusesSteps() string
+}
 
 // noJob is the scope and the lease holder of a call outside of jobs.
 type noJob struct{}
 
 func (noJob) admitCall(string, Fields) error              { return nil }
+func (noJob) callRefused(_ Fields, r *RefusedError) error { return r }
 func (noJob) outageEnded(context.Context)                 {}
 func (noJob) abandoned() bool                             { return false }
 func (noJob) check() error                                { return nil }

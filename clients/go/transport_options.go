@@ -3,6 +3,7 @@ package tenure
 // The options that calls of several parts share.
 
 import (
+	"math"
 	"time"
 )
 
@@ -74,15 +75,16 @@ type (
 
 // options holds what the options of a call have set.
 type options struct {
-	ttl          time.Duration
-	hasTTL       bool
-	wait         time.Duration
-	retention    time.Duration // 0 selects the server's default
-	keyRetention time.Duration
-	fields       Fields // extra fields of the request
-	schedule     Fields // fields of a schedule, as opposed to its job
-	isFixed      bool   // the hold is not renewed
-	isUnfenced   bool
+	ttl           time.Duration
+	hasTTL        bool
+	wait          time.Duration
+	retention     time.Duration // 0 selects the server's default
+	keyRetention  time.Duration
+	fields        Fields // extra fields of the request
+	schedule      Fields // fields of a schedule, as opposed to its job
+	isFixed       bool   // the hold is not renewed
+	isUnfenced    bool
+	isAroundSteps bool
 }
 
 func defaultOptions() options { return options{ttl: 15 * time.Second, fields: Fields{}} }
@@ -102,9 +104,6 @@ func collect[O option](all []O) (options, error) {
 	}
 	return o, nil
 }
-
-// lacksUnit reports whether a duration looks like a bare number, which counts nanoseconds.
-func lacksUnit(duration time.Duration) bool { return duration > 0 && duration < time.Millisecond }
 
 // TTL is how long others must wait if this process dies: by default 15 s, and a minute for Reserve.
 // It is renewed while the work runs.
@@ -129,24 +128,25 @@ func (TTL) forReserve() {}
 
 // Wait is how long to wait for a resource that another process holds, or for a job's result. Locks
 // and reservations are granted in the order of arrival.
-type Wait time.Duration
+func Wait[D Duration](limit D) WaitOption { return WaitOption{newDurationOption("Wait", limit)} }
 
 // Forever waits until the context ends.
-const Forever = Wait(1<<63 - 1)
+var Forever = Wait(waitForever)
 
-func (w Wait) apply(o *options) error {
-	wait := time.Duration(w)
-	if wait < 0 || lacksUnit(wait) {
-		return invalid("a wait of %v is too short: write tenure.Wait(10 * time.Second)", wait)
-	}
-	o.wait = wait
-	return nil
+const waitForever = time.Duration(math.MaxInt64)
+
+// WaitOption is an option of Lock, Leader, Once, Idempotent, Reserve and a job's Result.
+type WaitOption struct{ limit durationOption }
+
+func (w WaitOption) apply(o *options) error {
+	o.wait = w.limit.value
+	return w.limit.err
 }
 
-func (Wait) forLock()    {}
-func (Wait) forOnce()    {}
-func (Wait) forResult()  {}
-func (Wait) forReserve() {}
+func (WaitOption) forLock()    {}
+func (WaitOption) forOnce()    {}
+func (WaitOption) forResult()  {}
+func (WaitOption) forReserve() {}
 
 // waiting adds the Wait option to a request body.
 func (o options) waiting(body Fields) Fields {

@@ -112,7 +112,7 @@ func (webhook) applyToWeb(o *webOptions) error {
 }
 
 func (t TTL) applyToWeb(o *webOptions) error          { return t.apply(&o.options) }
-func (w Wait) applyToWeb(o *webOptions) error         { return w.apply(&o.options) }
+func (w WaitOption) applyToWeb(o *webOptions) error   { return w.apply(&o.options) }
 func (r Retention) applyToWeb(o *webOptions) error    { return r.apply(&o.options) }
 func (k KeyRetention) applyToWeb(o *webOptions) error { return k.apply(&o.options) }
 func (d OnUnknown) applyToWeb(o *webOptions) error    { return d.applyToWork(&o.workOptions) }

@@ -96,6 +96,8 @@ type line struct {
 		ReturnsTick                             bool `json:"returns_tick"`
 		RateLimit                               *int `json:"rate_limit"`
 		RatePeriod                              ms   `json:"rate_period_ms"`
+		TenantRateLimit                         *int `json:"tenant_rate_limit"`
+		TenantRatePeriod                        ms   `json:"tenant_rate_period_ms"`
 		TenantInFlight                          *int `json:"tenant_in_flight"`
 		Cleanup                                 *string
 		CleanupQueue                            string `json:"cleanup_queue"`
@@ -519,6 +521,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		add(a.MergeUntil == "done", tenure.MergeUntilDone())
 		add(a.OnDuplicate == "replace", tenure.OnDuplicateReplace())
 		add(a.OnDuplicate == "return", tenure.OnDuplicateReturn())
+		add(a.OnDuplicate == "first", tenure.OnDuplicateFirst())
 		add(a.OnDuplicate == "error", tenure.OnDuplicateError())
 		add(a.Group != "", tenure.Group(a.Group))
 		add(a.Tenant != "", tenure.Tenant(a.Tenant))
@@ -548,6 +551,10 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		var options []tenure.QueueOption
 		if a.RateLimit != nil {
 			options = append(options, tenure.RateLimit(*a.RateLimit, a.RatePeriod.duration()))
+		}
+		if a.TenantRateLimit != nil {
+			period := cmp.Or(a.TenantRatePeriod.duration(), time.Second)
+			options = append(options, tenure.TenantRateLimit(*a.TenantRateLimit, period))
 		}
 		if a.TenantInFlight != nil {
 			options = append(options, tenure.TenantInFlight(*a.TenantInFlight))
@@ -854,7 +861,7 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (an
 		job.ReportProgress(text)
 	}
 
-	values, err := runSteps(ctx, w.client, job, l.Args.Steps, l.Args.Lock)
+	values, err := step{Locked: l.Args.Lock, AroundSteps: true, Steps: l.Args.Steps}.runLocked(ctx, w.client, job)
 	if err == errUndone {
 		return "declined", nil
 	}

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -37,6 +38,7 @@ type step struct {
 	Inserted          bool
 	Wait              *ms `json:"wait_ms"`
 	Sleep             *ms `json:"sleep_ms"`
+	SleepUntilIn      *ms `json:"sleep_until_in_ms"`
 	Inside            string
 	Timeout           ms   `json:"timeout_ms"`
 	AwaitsCancel      bool `json:"awaits_cancel"`
@@ -48,18 +50,27 @@ type step struct {
 	UntilKey         string `json:"until_key"`
 	Keyed, Keyless   string
 	Locked           string
+	Shared           bool
+	AroundSteps      bool `json:"around_steps"`
+
+	Patched string
+	Then    []step
+	Retire  []string
 
 	Ended     bool
 	Outcome   string
 	IfDone    []step `json:"if_done"`
 	Otherwise []step
+	Received  string
+	Ignore    []string
 }
 
 // generatedHandler is the payload of a generated job.
 type generatedHandler struct {
-	Effect  step
-	Steps   []step
-	Cleanup *generatedHandler
+	Effect   step
+	Steps    []step
+	Versions [][]step
+	Cleanup  *generatedHandler
 }
 
 // errUndone ends a handler that has undone its steps. It then returns "declined".
@@ -130,10 +141,19 @@ func workGenerated(c *tenure.Client, l line) {
 			handler = *handler.Cleanup
 		}
 
-		if _, err := handler.Effect.charge(ctx, c, job.EffectKey); err != nil {
+		body, err := handler.Effect.charge(ctx, c, job.EffectKey)
+		if err != nil {
 			return nil, err
 		}
-		values, err := runSteps(ctx, c, job, handler.Steps, "")
+		if handler.Versions != nil {
+			version, err := strconv.Atoi(body)
+			if err != nil {
+				return nil, err
+			}
+			handler.Steps = handler.Versions[version]
+		}
+
+		values, err := runSteps(ctx, c, job, handler.Steps)
 		if err == errUndone {
 			return "declined", nil
 		}
@@ -158,16 +178,22 @@ func workGenerated(c *tenure.Client, l line) {
 	}()
 }
 
-// runSteps runs the steps of a job, and returns their values.
-func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []step, lockName string) ([]any, error) {
-	if lockName != "" {
-		lock, err := c.Lock(ctx, lockName, longTTL)
+// runLocked runs the entry's steps, under its lock if it has one.
+func (s step) runLocked(ctx context.Context, c *tenure.Client, job *tenure.Job) ([]any, error) {
+	if s.Locked != "" {
+		options := addIf([]tenure.LockOption{longTTL}, s.Shared, tenure.Shared())
+		options = addIf(options, s.AroundSteps, tenure.LockOption(tenure.AroundSteps))
+		lock, err := c.Lock(ctx, s.Locked, options...)
 		if err != nil {
 			return nil, err
 		}
 		defer lock.Release(ctx)
 	}
+	return runSteps(ctx, c, job, s.Steps)
+}
 
+// runSteps runs the steps of a job, and returns their values.
+func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []step) ([]any, error) {
 	values := []any{}
 	for _, s := range steps {
 		value, err := s.run(ctx, c, job)
@@ -205,7 +231,7 @@ func (s step) applyCatch(ctx context.Context, c *tenure.Client, value any, err e
 
 func (s step) runUncaught(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
 	switch {
-	case s.Wait != nil || s.Sleep != nil:
+	case s.Wait != nil || s.Sleep != nil || s.SleepUntilIn != nil:
 		return s.runInside(ctx, c, job, func(ctx context.Context) (any, error) {
 			return s.wait(ctx, job)
 		})
@@ -216,7 +242,16 @@ func (s step) runUncaught(ctx context.Context, c *tenure.Client, job *tenure.Job
 	case s.Try != nil:
 		return s.runTry(ctx, c, job)
 	case s.Locked != "":
-		return runSteps(ctx, c, job, s.Steps, s.Locked)
+		return s.runLocked(ctx, c, job)
+	case s.Patched != "":
+		return s.branchOnPatch(ctx, c, job)
+	case s.Retire != nil:
+		return nil, tenure.Retire(ctx, job, s.Retire...)
+	case s.Received != "":
+		return receivedBy(ctx, job, s.Received)
+	case s.Ignore != nil:
+		job.Ended.Ignore(s.Ignore...)
+		return nil, nil
 	case s.Keyed != "" || s.Keyless != "":
 		return nil, s.runChange(ctx, c, job)
 	case s.UntilKey != "":
@@ -239,6 +274,25 @@ func describeEnded(ended *tenure.EndedJob) any {
 		"effect_key": ended.EffectKey, "steps": append([]string{}, ended.Steps...),
 		"may_have_run": ended.MayHaveRun,
 	}
+}
+
+func receivedBy(ctx context.Context, job *tenure.Job, wait string) (any, error) {
+	value, ok, err := tenure.ReceivedBy[any](ctx, job, wait)
+	if !ok {
+		value = "nothing"
+	}
+	return value, err
+}
+
+func (s step) branchOnPatch(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
+	isPatched, err := tenure.Patched(ctx, job, s.Patched)
+	switch {
+	case err != nil:
+		return nil, err
+	case isPatched:
+		return runSteps(ctx, c, job, s.Then)
+	}
+	return runSteps(ctx, c, job, s.Otherwise)
 }
 
 func (s step) branchOnOutcome(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
@@ -264,7 +318,7 @@ func (s step) branchOnOutcome(ctx context.Context, c *tenure.Client, job *tenure
 		return nil, err
 	}
 
-	_, err = runSteps(ctx, c, job, branch, "")
+	_, err = runSteps(ctx, c, job, branch)
 	return value, err
 }
 
@@ -281,7 +335,7 @@ func (s step) runJoin(ctx context.Context, c *tenure.Client, job *tenure.Job) (a
 	for i, branch := range s.Join {
 		go func() {
 			var err error
-			values[i], err = runSteps(ctx, c, job, branch, "")
+			values[i], err = runSteps(ctx, c, job, branch)
 			ended <- err
 		}()
 	}
@@ -301,12 +355,12 @@ func (s step) runJoin(ctx context.Context, c *tenure.Client, job *tenure.Job) (a
 }
 
 func (s step) runTry(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
-	values, err := runSteps(ctx, c, job, s.Try, "")
+	values, err := runSteps(ctx, c, job, s.Try)
 	if !errors.As(err, new(*tenure.FailedError)) {
 		return values, err
 	}
 
-	_, err = runSteps(ctx, c, job, s.Undo, "")
+	_, err = runSteps(ctx, c, job, s.Undo)
 	return nil, cmp.Or(err, errUndone)
 }
 
@@ -330,6 +384,12 @@ func (s step) change(ctx context.Context, c *tenure.Client) (err error) {
 		_, err = c.Counter(s.Name).Add(ctx, 1)
 	case "update":
 		_, err = c.Update(ctx, s.Name, func(tenure.Record) (string, error) { return "x", nil })
+	case "schedule":
+		_, err = c.Schedule(s.Name).Run(ctx)
+	case "publish":
+		err = c.Change(ctx, "configs:publish", tenure.Fields{"key": s.Name, "content": "1"}, nil)
+	case "put":
+		_, err = c.Put(ctx, s.Name, "yes")
 	}
 
 	switch s.Keyed {
@@ -387,6 +447,10 @@ func (s step) runInside(
 func (s step) wait(ctx context.Context, job *tenure.Job) (any, error) {
 	if s.Sleep != nil {
 		return "slept", tenure.Sleep(ctx, job, s.Name, s.Sleep.duration())
+	}
+
+	if s.SleepUntilIn != nil {
+		return "slept", tenure.SleepUntil(ctx, job, s.Name, time.Now().Add(s.SleepUntilIn.duration()))
 	}
 
 	value, ok, err := tenure.WaitFor[any](ctx, job, s.Name, s.Wait.duration())
