@@ -86,10 +86,10 @@ func (g generator) withCleanups() plan {
 
 	// These jobs may die late, so their cleanups are quick. A cleanup must ask about all steps or none,
 	// and a question about a skipped step would make it unknown again, and hide the skip from promise 2.
-	cannotBeAsked := func(s handlerStep) bool { return s.Policy == "skip" || s.IsNested || s.IsRenamed }
+	cannotBeAsked := func(s handlerStep) bool { return s.Policy == "skip" || s.IsNested }
 	for i := range g.Handlers {
 		h := &g.Handlers[i]
-		if slices.ContainsFunc(h.Steps, cannotBeAsked) {
+		if h.Change != nil || slices.ContainsFunc(h.Steps, cannotBeAsked) {
 			continue
 		}
 

@@ -104,11 +104,26 @@ func (h history) judgeDeliveries() (blames []blame) {
 	}
 
 	for token, mayCount := range tokens {
-		if mayCount {
+		if mayCount && !h.hasMadeProgress(token) {
 			blames = append(blames, h.judgeUsedAttempt(token))
 		}
 	}
 	return blames
+}
+
+// hasMadeProgress reports whether a delivery has completed a new step, and so does not count.
+func (h history) hasMadeProgress(token uint64) bool {
+	if h.MaxAttempts == 1 || !h.job.delivery(token).keptLease() {
+		return false
+	}
+
+	for step := range h.Steps {
+		_, hasRun := inDelivery(h.runs(step), token)
+		if _, isStored := inDelivery(h.outcomes(step), token); hasRun && isStored {
+			return true
+		}
+	}
+	return false
 }
 
 func (h history) judgeUsedAttempt(token uint64) blame {

@@ -9,7 +9,7 @@ package main
 //   - waits.go adds waits and sleeps to these,
 //   - ledger.go adds money,
 //   - deaths.go demands a reason for each dead job,
-//   - renames.go changes a step's name between attempts,
+//   - deployments.go changes a handler's steps and waits between its attempts,
 //   - cleanups.go follows the jobs that end badly, and
 //   - this file reports the findings.
 

@@ -23,7 +23,7 @@ type event struct {
 	token    uint64 // identifies the delivery, and grows with each one
 	step     int
 	response string
-	value    string // the outcome that the provider has given, or the handler has seen
+	value    string // the outcome or version that the provider has given, or what the handler has seen
 
 	key      string        // the effect key
 	isCharge bool          // the request has moved money, and is not a replay
@@ -72,6 +72,7 @@ const (
 type jobStatus struct {
 	ID, State, Reason, Result string
 	Steps                     []stepStatus
+	Waits                     []waitStatus
 	Attempts                  []pastDelivery
 	WaitingFor                []string `json:"waiting_for"`
 	ReasonCode                string   `json:"reason_code"`
@@ -81,6 +82,11 @@ type jobStatus struct {
 }
 
 type stepStatus struct{ Name, State string }
+
+type waitStatus struct {
+	Name     string
+	BeganAgo *millis `json:"began_ms,string"`
+}
 
 type pastDelivery struct {
 	Token      uint64 `json:",string"`
@@ -114,6 +120,11 @@ func (j jobStatus) delivery(token uint64) pastDelivery {
 
 func (j jobStatus) hasStep(state string) bool {
 	return slices.ContainsFunc(j.Steps, func(s stepStatus) bool { return s.State == state })
+}
+
+// hasBegunWait is false for a name that only has a value.
+func (j jobStatus) hasBegunWait(name string) bool {
+	return slices.ContainsFunc(j.Waits, func(w waitStatus) bool { return w.Name == name && w.BeganAgo != nil })
 }
 
 // isAtRest reports whether the job has ended, or waits for a decision that the server reports.
@@ -150,13 +161,15 @@ type finding struct {
 
 const noStep = -1
 
+func (f finding) isExcused() bool { return f.blame == excused }
+
 func (h history) check() []finding {
 	// The other promises find a step by its name.
-	if h.hasRenamedStep() {
-		return h.checkRename()
+	if h.Change != nil {
+		return slices.DeleteFunc(h.checkChange(), finding.isExcused)
 	}
 
-	findings := slices.Concat(h.checkStarts(), h.checkEnd(), h.checkSuspensions(), h.checkRename())
+	findings := slices.Concat(h.checkStarts(), h.checkEnd(), h.checkSuspensions(), h.checkUnchanged())
 	for step, s := range h.Steps {
 		if s.Wait != nil {
 			findings = append(findings, h.checkWait(step)...)
@@ -166,7 +179,7 @@ func (h history) check() []finding {
 		findings = slices.Concat(findings, h.checkUndecided(step), h.checkUnknown(step))
 	}
 	findings = slices.Concat(findings, h.checkLedger(), h.checkDeath(), h.checkCleanup())
-	return slices.DeleteFunc(findings, func(f finding) bool { return f.blame == excused })
+	return slices.DeleteFunc(findings, finding.isExcused)
 }
 
 func (h history) starts() []event { return selectEvents(h.events, startEvent, 0) }
@@ -565,7 +578,9 @@ func (h history) describe(step int) []string {
 			line = fmt.Sprintf("%5.1f s  send %q to wait", e.at.Seconds(), e.value)
 		}
 
-		if e.kind == startEvent {
+		if e.kind == startEvent && h.Change != nil {
+			lines = append(lines, line+" with version "+e.value)
+		} else if e.kind == startEvent {
 			lines = append(lines, line+" "+e.response)
 		} else if step == noStep || e.step == step {
 			lines = append(lines, fmt.Sprintf("%s %d %s", line, e.step, cmp.Or(e.response, e.value)))

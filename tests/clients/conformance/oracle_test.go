@@ -390,6 +390,16 @@ func TestADeadJobHasUsedItsAttempts(t *testing.T) {
 	failedTwice(paid).meet(stall, 0, 20, 22).expectDeath(t, "7 unsure")
 }
 
+func TestAnAttemptThatCompletesAStepCountsOnlyIfItIsTheOnlyOne(t *testing.T) {
+	h := newHistory(retries, retries).run(10, 1, 0, paid).see(10, 1, 0, "receipt-1").run(10, 1, 1, broken)
+	h.MaxAttempts = 1
+	h.expectDeath(t)
+
+	h.MaxAttempts = 2
+	h.start(20, 2, paid).see(20, 2, 0, "receipt-1").run(20, 2, 1, broken).expectDeath(t, "7")
+	h.start(30, 3, paid).see(30, 3, 0, "receipt-1").run(30, 3, 1, broken).expectDeath(t)
+}
+
 func TestAnInterruptedHandlerMayLeaveItsJobUnconfirmed(t *testing.T) {
 	newHistory().endDelivery("unconfirmed", 9000).meet(freeze, 0, 10, 19).expectDeath(t)
 	newHistory().endDelivery("unconfirmed", 9000).expectDeath(t, "7 unsure")
@@ -439,20 +449,6 @@ func TestAPrintedScenarioIsThePlanOfItsSeed(t *testing.T) {
 			t.Errorf("seed %d has changed or is invalid: %v", seed, err)
 		}
 	}
-}
-
-func TestARenamedStepRunsOnceAndOnlyThatStopsAJob(t *testing.T) {
-	stopped := func(step handlerStep) *history {
-		h := newHistory(step).run(11, 1, 0, paid).start(20, 2, paid).end("needs-decision")
-		h.job.ReasonCode = stepsChanged
-		return h
-	}
-	renamed, violation := handlerStep{IsRenamed: true}, []string{"10"}
-
-	stopped(renamed).expectOf(t, []int{10}, nil)
-	stopped(renamed).run(21, 2, 0, paid).expectOf(t, []int{10}, violation)
-	stopped(handlerStep{}).expectOf(t, []int{10}, violation)
-	newHistory(renamed).run(11, 1, 0, paid).end("snoozed").expectOf(t, []int{10}, violation)
 }
 
 func TestASleepAfterAnEnqueueMustNotBegin(t *testing.T) {

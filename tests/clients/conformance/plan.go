@@ -69,6 +69,8 @@ type handler struct {
 	// By mistake, each start also enqueues a job without a key, outside of steps.
 	RepeatsEnqueue bool `json:"repeats_enqueue,omitempty"`
 
+	Change *codeChange `json:"change,omitempty"` // a deployment between its attempts
+
 	Questions []question `json:"questions,omitempty"` // what its cleanup asks
 }
 
@@ -112,8 +114,6 @@ type handlerStep struct {
 	Undecided int `json:"undecided,omitempty"`
 	// By mistake, it is called in the work of another step.
 	IsNested bool `json:"nested,omitempty"`
-	// Only for the first step: each delivery gives it another name.
-	IsRenamed bool `json:"renamed,omitempty"`
 	// Only for the last step: it runs if a failure leaves the others, and refunds their charges.
 	Undoes bool `json:"undoes,omitempty"`
 
@@ -140,6 +140,10 @@ func (p plan) check() error {
 	}
 
 	for _, h := range p.Handlers {
+		if h.Change != nil && !h.Change.fits(h.Steps) {
+			return fmt.Errorf("%s: its change needs a kind, one of its steps, and versions such as \"01\"", h.Name)
+		}
+
 		responses := slices.Clone(h.Effect.Responses)
 		for _, s := range h.Steps {
 			if !slices.Contains([]string{"", "retry", "skip", "settle"}, s.Policy) {
@@ -198,6 +202,9 @@ func generate(seed uint64, kinds []string) plan {
 	g.Slots = pick(g, 48, 64, 80)
 	for i := range handlersPerSeed {
 		g.Handlers = append(g.Handlers, g.handler(i))
+	}
+	for i := range changedPerSeed {
+		g.Handlers = append(g.Handlers, g.changedHandler(i))
 	}
 
 	round := uint64(len(kinds))
@@ -267,8 +274,6 @@ func (g generator) handler(index int) handler {
 		h.Steps = []handlerStep{g.wait(), g.wait()}
 	case index < 39+len(mistakes):
 		mistakes[index-39](g, &h)
-	case index < 46:
-		g.renameStep(&h)
 	case index < 50: // an unknown outcome, about which the provider cannot answer at once
 		lost := work{Takes: g.between(0, 500), Responses: []string{pick(g, broken, hangsUp, lostDecline)}}
 		h.Steps = []handlerStep{{work: lost, Policy: "settle", Declare: true, Catch: true, Undecided: 1 + g.IntN(2)}}

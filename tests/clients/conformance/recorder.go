@@ -62,11 +62,16 @@ func (r *recorder) progress() (reached int) {
 // payload translates a handler for a driver.
 func (p plan) payload(index int) string {
 	h := p.Handlers[index]
-	return show(object{
+	entries := p.entries(h, index)
+	payload := object{
 		"effect":  h.Effect.fields(index, 0, startEvent),
-		"steps":   h.arrange(p.entries(h, index)),
+		"steps":   h.arrange(entries),
 		"cleanup": p.cleanupPayload(index),
-	})
+	}
+	if h.Change != nil {
+		payload["steps"], payload["versions"] = []object{}, h.Change.versions(entries)
+	}
+	return show(payload)
 }
 
 func providerURL(index, step int, kind string) string {
@@ -100,9 +105,6 @@ func (p plan) entries(h handler, index int) []object {
 		fields["seen"] = providerURL(index, i, seenEvent) + "?outcome="
 		fields["catch"] = s.Catch
 		fields["cancellable"] = s.Cancellable
-		if s.IsRenamed {
-			fields["name"] = fmt.Sprint(i, " $delivery")
-		}
 		if s.IsNested {
 			fields["inside"] = "step"
 		}
@@ -182,6 +184,9 @@ func (r *recorder) record(index int, e *event) (takes millis) {
 	switch {
 	case e.kind == startEvent:
 		takes = r.perform(index, h.Effect, e)
+		if h.Change != nil {
+			e.value = h.Change.versionOf(len(selectEvents(r.events[index], startEvent, 0)))
+		}
 	case e.kind == runEvent && first == nil:
 		takes = r.perform(index, h.Steps[e.step].work, e)
 		r.remember(e)
