@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -65,8 +64,8 @@ def group(
     group.may_end.set()
 
     # A task that has outlived its event loop logs when it is collected.
-    async_worker._disowned.clear()
-    gc.collect()
+    while async_worker._disowned:
+        async_worker._disowned.pop().get_loop().set_exception_handler(lambda *_: None)
 
 
 def ending(client: tenure.Client, job: tenure.JobHandle) -> tuple[str, str]:
