@@ -263,14 +263,8 @@ func cleanUpAfterUnknownStep(t *testing.T, step string, verdict tenure.Verdict) 
 		return done.step("book "+transfer.ID, "")
 	}
 	inBackground(t, ctx, func(ctx context.Context) error {
-		// A mail needs no undoing.
-		assumeSent := func(context.Context, tenure.UnknownAttempt) (tenure.Verdict, error) {
-			return tenure.WasDone(nil), nil
-		}
 		cleanUp := func(ctx context.Context, job *tenure.Job) error {
-			if _, err := tenure.OutcomeOf[struct{}](ctx, job, "notify", assumeSent); err != nil {
-				return err
-			}
+			job.Ended.Ignore("notify") // a mail needs no undoing
 			transfer, err := tenure.OutcomeOf[Transfer](ctx, job, "transfer", findTransfer)
 			if err != nil {
 				return err
