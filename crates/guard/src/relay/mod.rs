@@ -15,6 +15,8 @@
 //! - The rows of a queue are sent in order, and none before the earlier ones have arrived.
 //! - If a row can never be sent, the relay writes the reason into its column `refused`, and
 //!   continues with the others. After any other error, the rows wait.
+//! - A restored database has old rows again, and issues ids again. So a row is also refused if it
+//!   has waited longer than its key is kept, or if its key belongs to a job that is older than it.
 //! - The outbox remembers its cluster and its namespace. If a copy of the database or a wrong flag
 //!   leads elsewhere, nothing is sent until an operator allows it.
 //!
@@ -22,10 +24,7 @@
 //! the database, its login and the namespace: at its start, where a refusal ends it, and then every
 //! few seconds, for its [`Status`].
 //!
-//! Limits:
-//! - If a relay dies between sending a row and deleting it, and no relay runs until the key is
-//!   forgotten, the row becomes a second job.
-//! - A copy of the database is not detected if it reaches the cluster of the original.
+//! A copy of the database is not detected if it reaches the cluster of the original.
 
 mod certificate;
 mod row;
@@ -57,8 +56,6 @@ const IDLE_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How often the relay measures its backlog, and checks that Tenure still accepts it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How much older than its row a job may seem, because two clocks have measured their ages.
-const AGE_TOLERANCE_MS: i64 = 5_000;
 /// A queue's wait is reported after this time. Shorter ones are usual, for example when two relays
 /// read the same rows.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -179,6 +176,7 @@ pub struct Relay<DB: Dialect> {
     table: Table<DB>,
     client: Client,
     allowed_destination: Option<String>,
+    allows_repeated_keys: bool,
     /// The queues that have accepted no row in their last sweep.
     stalls: BTreeMap<String, Stall>,
     status: watch::Sender<Status>,
@@ -221,6 +219,7 @@ impl<DB: Dialect> Relay<DB> {
             table: Table::new(address, CONNECT_TIMEOUT),
             client,
             allowed_destination: None,
+            allows_repeated_keys: false,
             stalls: BTreeMap::new(),
             status: watch::Sender::new(status),
             checked_at: None,
@@ -238,6 +237,14 @@ impl<DB: Dialect> Relay<DB> {
     #[must_use]
     pub fn allow(mut self, destination: Option<String>) -> Self {
         self.allowed_destination = destination;
+        self
+    }
+
+    /// Deletes a row whose key and payload belong to an older job, instead of refusing it. This is
+    /// for programs that repeat keys on purpose, and never use an id that a restore could repeat.
+    #[must_use]
+    pub fn allow_repeated_keys(mut self, is_allowed: bool) -> Self {
+        self.allows_repeated_keys = is_allowed;
         self
     }
 
@@ -456,14 +463,14 @@ impl<DB: Dialect> Relay<DB> {
             let (batch, later) = remaining.split_at(batch_len(remaining, rows_max));
 
             match self.enqueue(queue, batch, now, backlog_max).await {
-                Ok(()) => {
-                    outcome.sent.extend(batch);
+                Ok(jobs) => {
+                    self.sort_rows(queue, batch, &jobs, now, &mut outcome);
                     remaining = later;
                     rows_max = (rows_max * 10).min(PAGE_ROWS);
                 }
                 Err(_) if batch.len() > 1 => rows_max = 1,
                 Err(error) if is_fault_of_row(&error) => {
-                    outcome.refused.push((&batch[0], error.to_string()));
+                    outcome.refused.push((&batch[0], refusal(&batch[0], &error)));
                     remaining = later;
                 }
                 Err(error) => return PageOutcome { error: Some(error), ..outcome },
@@ -478,27 +485,46 @@ impl<DB: Dialect> Relay<DB> {
         rows: &[DueRow],
         now: DatabaseTime,
         backlog_max: u64,
-    ) -> Result<(), ClientError> {
+    ) -> Result<Vec<v1::EnqueuedJob>, ClientError> {
         let now_unix_ms = now.advanced_unix_ms();
         let jobs = rows.iter().map(|row| row.job(now_unix_ms)).collect::<Result<_, _>>()?;
         let request =
             v1::EnqueueRequest { queue: queue.to_owned(), jobs, backlog_max, ..Default::default() };
 
-        let reply = self.client.change(request).await?;
+        Ok(self.client.change(request).await?.jobs)
+    }
 
+    /// Counts each row as sent, unless it has met the job of an earlier row.
+    fn sort_rows<'a>(
+        &self,
+        queue: &str,
+        rows: &'a [DueRow],
+        jobs: &[v1::EnqueuedJob],
+        now: DatabaseTime,
+        outcome: &mut PageOutcome<'a>,
+    ) {
         // Read the clock after the call, so that a slow call cannot make a job seem older.
         let now_unix_ms = now.advanced_unix_ms();
-        for (row, job) in rows.iter().zip(&reply.jobs) {
-            if let Some(reason) = suspicious_repeat(row, job, now_unix_ms) {
+
+        for (row, job) in rows.iter().zip(jobs) {
+            let refusal = row.refusal_as_repeat(job, now_unix_ms);
+            if let Some(reason) = refusal.filter(|_| !self.allows_repeated_keys) {
+                outcome.refused.push((row, reason));
+                continue;
+            }
+
+            outcome.sent.push(row);
+            if ["dead", "cancelled"].contains(&job.state()) {
                 log!(
-                    "warning: row {} has added nothing to `{queue}`: job {} has its key `{}`, and {reason}",
+                    "warning: row {} has added nothing to `{queue}`: job {} has its key `{}`, and \
+                     is {}",
                     row.id,
                     job.id,
                     row.key().unwrap_or_default(),
+                    job.state(),
                 );
             }
         }
-        Ok(())
     }
 
     fn is_paused(&self, queue: &str) -> bool {
@@ -546,22 +572,6 @@ fn pages_of(keys_by_queue: BTreeMap<String, Vec<String>>) -> Vec<Page> {
     pages
 }
 
-/// Why a row that has added no job may still be work that someone expects.
-fn suspicious_repeat(row: &DueRow, job: &v1::EnqueuedJob, now_unix_ms: i64) -> Option<String> {
-    let state = job.state.as_deref()?;
-    if ["dead", "cancelled"].contains(&state) {
-        return Some(format!("is {state}"));
-    }
-
-    // A row that is only sent twice is older than its job.
-    let job_age_ms = i64::try_from(job.age_ms?).ok()?;
-    let row_age_ms = now_unix_ms - row.created_at_unix_ms?;
-    let reason = "is older than the row. That is harmless if your program has repeated the same \
-        work. But if a restored database has issued an id again, this work has no job: add it under \
-        a new key";
-    (job_age_ms > row_age_ms + AGE_TOLERANCE_MS).then(|| reason.to_owned())
-}
-
 /// How many of the first rows fit into one call: at least one, and at most `rows_max`.
 fn batch_len(rows: &[DueRow], rows_max: usize) -> usize {
     let mut bytes = 0;
@@ -570,6 +580,15 @@ fn batch_len(rows: &[DueRow], rows_max: usize) -> usize {
         bytes <= CALL_BYTES_MAX
     });
     fitting.count().max(1)
+}
+
+/// The text for the column `refused`. The server's advice for another payload is for programs.
+fn refusal(row: &DueRow, error: &ClientError) -> String {
+    let mismatch = error.problem().filter(|problem| problem.code == Code::Mismatch);
+    match mismatch.and_then(|problem| problem.facts.get("job")) {
+        Some(job) => row.refusal_of_used_key(job, "has another payload"),
+        None => error.to_string(),
+    }
 }
 
 /// Whether the row itself must change before it can be sent. A full queue, a missing permission or

@@ -8,6 +8,8 @@ use tenure_client::{Error, check_once_key, v1};
 
 /// The shortest time for which a job's key must be remembered, because its row may be sent again.
 const KEY_RETENTION_MIN_MS: u64 = 7 * 86_400_000;
+/// How much older than its row a job may seem, because two clocks have measured their ages.
+const AGE_TOLERANCE_MS: i64 = 2_000;
 
 /// A row whose time has come. A column is `None` if it is not valid UTF-8.
 pub(super) struct DueRow {
@@ -54,12 +56,13 @@ impl DueRow {
     /// The job to enqueue at this time of the database's clock.
     ///
     /// # Errors
-    /// [`Error::Invalid`], which names the column that is wrong.
+    /// [`Error::Invalid`], which names the column that is wrong, or says that the row is too old.
     pub(super) fn job(&self, now_unix_ms: i64) -> Result<v1::NewJob, Error> {
         let payload = text("payload", &self.payload)?;
         let key = self.key()?;
         check_once_key(key)?;
         let options = parse_options(text("options", &self.options)?)?;
+        self.check_key_is_kept(&options, now_unix_ms)?;
 
         Ok(v1::NewJob {
             payload: payload.to_owned(),
@@ -81,6 +84,55 @@ impl DueRow {
             tracestate: options.tracestate,
             ..Default::default()
         })
+    }
+
+    /// Refuses a row whose job may have run so long ago that its key is forgotten.
+    fn check_key_is_kept(&self, options: &Options, now_unix_ms: i64) -> Result<(), Error> {
+        let since = self.send_at_unix_ms.max(self.created_at_unix_ms.unwrap_or(i64::MIN));
+        let waited_ms = u64::try_from(now_unix_ms.saturating_sub(since)).unwrap_or_default();
+        if waited_ms <= options.key_retention_ms.unwrap_or(KEY_RETENTION_MIN_MS) {
+            return Ok(());
+        }
+
+        let condition = format!(
+            "it has been due for {} days, which is longer than its key is kept, so it may have \
+             been sent before, as after a restore of this database. Look for its work in your own \
+             records, and for its key with `tenure find`. If it has never had a job",
+            waited_ms / 86_400_000
+        );
+        Err(Error::Invalid(self.refusal(&condition, "created_at = current_timestamp")))
+    }
+
+    /// Why this row is refused, if it has added nothing because an older job has its key. A row
+    /// that is only sent twice is older than its job.
+    pub(super) fn refusal_as_repeat(
+        &self,
+        job: &v1::EnqueuedJob,
+        now_unix_ms: i64,
+    ) -> Option<String> {
+        let job_age_ms = i64::try_from(job.age_ms?).ok()?;
+        let row_age_ms = now_unix_ms - self.created_at_unix_ms?;
+        (job_age_ms > row_age_ms + AGE_TOLERANCE_MS)
+            .then(|| self.refusal_of_used_key(&job.id, "is older than the row"))
+    }
+
+    /// The refusal of a row whose key belongs to `job`, which differs from the row as `how` says.
+    pub(super) fn refusal_of_used_key(&self, job: &str, how: &str) -> String {
+        let key = self.key().unwrap_or_default();
+        let condition = format!(
+            "job {job} has its key `{key}`, and {how}. A restored database may have issued an id \
+             again. Compare the row with your own records, and with `tenure job get {job}`. If \
+             that job is other work than the row's"
+        );
+        self.refusal(&condition, "job_key = null")
+    }
+
+    fn refusal(&self, condition: &str, correction: &str) -> String {
+        let id = self.id;
+        format!(
+            "{condition}, send it with `update tenure_outbox set {correction}, refused = null \
+             where id = {id}`. Otherwise, drop it with `delete from tenure_outbox where id = {id}`"
+        )
     }
 }
 

@@ -37,7 +37,8 @@ tests! {
     a_backlog_holds_up_no_other_queue: postgres mysql sqlite;
     one_sweep_serves_many_queues: postgres mysql sqlite;
     a_backlog_waits_at_a_full_queue: postgres mysql sqlite;
-    a_key_that_is_issued_again_is_reported_but_a_row_that_is_sent_again_is_not: postgres mysql sqlite;
+    a_key_that_is_issued_again_is_refused_but_a_row_that_is_sent_again_is_not: postgres mysql sqlite;
+    a_row_that_has_outlived_its_key_is_refused: postgres mysql sqlite;
     the_status_has_the_oldest_due_row_and_the_refused_ones: postgres mysql sqlite;
     a_refused_login_ends_the_start_although_no_row_is_due: postgres mysql;
     an_idle_relay_does_not_bind_its_outbox: sqlite;
@@ -522,26 +523,65 @@ async fn a_backlog_waits_at_a_full_queue<DB: TestDialect>() {
     assert_eq!(mail(&tenure).await, numbers(250).collect::<Vec<_>>());
 }
 
-/// After a restore, a database issues its ids again.
-async fn a_key_that_is_issued_again_is_reported_but_a_row_that_is_sent_again_is_not<
+// ---- A restored database ----
+
+/// The statement of a refusal that begins with `verb`.
+fn advice<'a>(refusal: &'a str, verb: &str) -> &'a str {
+    refusal.split('`').find(|part| part.starts_with(verb)).unwrap_or_else(|| panic!("{refusal}"))
+}
+
+async fn a_key_that_is_issued_again_is_refused_but_a_row_that_is_sent_again_is_not<
     DB: TestDialect,
 >() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
-    let order = |key| NewJob::new("order").key(key);
-    post_all(&home, "mail", [order("sent-twice"), order("issued-again")]).await;
+    let orders = || ["new", "repeat", "allowed", "sent-twice"].map(|key| NewJob::new(key).key(key));
+    post_all(&home, "mail", orders()).await;
     sweep(&home, &tenure).await;
 
-    // A job cannot be made older, so one row is dated back, and the other one forward.
-    post_all(&home, "mail", [order("sent-twice"), order("issued-again")]).await;
+    // A job cannot be made older, so one row is dated back, and the others forward.
+    post_all(&home, "mail", orders()).await;
     let mut database = home.connect().await;
-    for (key, year) in [("sent-twice", 2001), ("issued-again", 2037)] {
+    for (year, rows) in [(2037, "<>"), (2001, "=")] {
         let date = format!("created_at = '{year}-01-01 00:00:00'");
-        database.run(&format!("update tenure_outbox set {date} where job_key = '{key}'")).await;
+        database
+            .run(&format!("update tenure_outbox set {date} where job_key {rows} 'sent-twice'"))
+            .await;
     }
+    let swept = sweep(&home, &tenure).await;
+    assert_eq!((swept.sent, swept.refused), (1, 3));
 
-    let warning = RelayProcess::start(&home, &tenure).await_line("has added nothing");
+    let refusals = refusals(&mut database).await;
+    database.run(advice(&refusals[0], "update")).await;
+    database.run(advice(&refusals[1], "delete")).await;
+    assert_eq!(sweep(&home, &tenure).await.sent, 1);
 
-    assert!(warning.contains("`issued-again`, and is older than the row"), "{warning}");
+    database.run("update tenure_outbox set refused = null where job_key = 'allowed'").await;
+    assert_eq!(relay(&home, &tenure).allow_repeated_keys(true).sweep().await.unwrap().sent, 1);
+    assert_eq!(mail(&tenure).await, ["allowed", "new", "new", "repeat", "sent-twice"]);
+}
+
+async fn a_row_that_has_outlived_its_key_is_refused<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let job = |key| NewJob::new(key).key(key);
+    let kept = job("kept").key_retention(36_500 * DAY);
+    post_all(&home, "mail", [job("old"), job("fresh"), job("planned"), kept]).await;
+
+    let mut database = home.connect().await;
+    let changes = [
+        ("created_at = '2001-01-01 00:00:00'".to_owned(), "fresh"),
+        (format!("send_at_unix_ms = {LONG_AGO_MS}"), "planned"),
+    ];
+    for (change, except) in changes {
+        database
+            .run(&format!("update tenure_outbox set {change} where job_key <> '{except}'"))
+            .await;
+    }
+    assert_eq!(sweep(&home, &tenure).await.refused, 1);
+    assert_eq!(mail(&tenure).await, ["fresh", "kept", "planned"]);
+
+    let refusal = refusals(&mut database).await.remove(0);
+    database.run(advice(&refusal, "update")).await;
+    assert_eq!(sweep(&home, &tenure).await.sent, 1);
 }
 
 // ---- The relay's status ----

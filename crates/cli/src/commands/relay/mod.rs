@@ -34,6 +34,12 @@ pub(crate) struct RelayArgs {
     /// Send to this cluster and namespace, even if the outbox belongs to others
     #[arg(long, value_name = "ISSUER[/NAMESPACE]")]
     allow: Option<String>,
+    /// Delete a row whose key and payload belong to an older job, instead of refusing it
+    ///
+    /// For programs that repeat keys on purpose. If a restored database issues such a key again,
+    /// the new row gets no job.
+    #[arg(long, env = "TENURE_RELAY_ALLOW_REPEATED_KEYS")]
+    allow_repeated_keys: bool,
     /// Address for the relay's metrics and health checks: /metrics, /livez and /readyz
     #[arg(long, env = "TENURE_RELAY_ADMIN_LISTEN", value_name = "HOST:PORT")]
     admin_listen: Option<String>,
@@ -62,7 +68,9 @@ async fn relay<DB: Dialect>(
     args: &RelayArgs,
 ) -> CommandResult {
     let client = common.quiet_client(&common.endpoints)?;
-    let mut relay = Relay::<DB>::new(address, client).allow(args.allow.clone());
+    let mut relay = Relay::<DB>::new(address, client)
+        .allow(args.allow.clone())
+        .allow_repeated_keys(args.allow_repeated_keys);
     if let Some(timeout) = connect_timeout {
         relay = relay.connect_timeout(timeout);
     }
