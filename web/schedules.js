@@ -36,8 +36,14 @@ function enqueued({ id, duplicate, state }) {
 
 /** The ticks that have not run, and the command that runs the first of them. */
 function missedTicks({ name, missed, missed_unlisted: unlisted }, inZone) {
-  const range = ({ first_unix_ms: first, last_unix_ms: last, count }) =>
-    h("li", { key: first }, inZone(first), first !== last && ` to ${inZone(last)} (${plural(count, "run")})`);
+  const range = ({ first_unix_ms: first, last_unix_ms: last, count, may_have_run: mayHaveRun }) =>
+    h(
+      "li",
+      { key: first },
+      inZone(first),
+      first !== last && ` to ${inZone(last)} (${plural(count, "run")})`,
+      mayHaveRun && ": may have run before a restore, so check your own records before you add --force",
+    );
   const firstTick = missed[0] && new Date(Number(missed[0].first_unix_ms)).toISOString();
 
   return [

@@ -82,6 +82,7 @@ def until(condition, description="the condition", seconds=WAIT):
 def environment(**more):
     """The variables for a tenure command, without the user's own settings."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("TENURE")}
+    inherited["XDG_STATE_HOME"] = "/dev/null"
     return {**inherited, "TENURE_CONTEXTS": "/nonexistent", "TENURE_COMMAND_TIMEOUT": f"{WAIT}s", **more}
 
 

@@ -190,6 +190,8 @@ impl Runner {
             .env_remove("PY_COLORS");
         // Packages are installed without bytecode, so Python must keep what it compiles.
         command.env_remove("PYTHONDONTWRITEBYTECODE");
+        // Servers of tests must leave no notes of their paths in the user's state directory.
+        command.env("XDG_STATE_HOME", "/dev/null");
         command
             .env("PATH", search_path())
             .env("PYTHONUNBUFFERED", "1")

@@ -183,6 +183,22 @@ pub(crate) fn payload(argument: OsString) -> Result<Vec<u8>, Failure> {
     if argument == "-" { read_file("-".as_ref()) } else { Ok(argument.into_vec()) }
 }
 
+/// The names in the arguments, or those on the lines of standard input if the only one is `-`.
+pub(crate) fn names_or_lines(arguments: Vec<String>) -> Result<Vec<String>, Failure> {
+    if arguments != ["-"] {
+        return Ok(arguments);
+    }
+
+    let text = read_text("-".as_ref())?;
+    // Joined files have a byte order mark at the start of each.
+    let lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}').trim());
+    let names: Vec<_> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
+    if names.is_empty() {
+        return Err(Failure::usage("standard input is empty: expected one name on each line"));
+    }
+    Ok(names)
+}
+
 /// Reads a file; `-` is standard input.
 pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     /// The maximum number of bytes read from the file. It exceeds what any server accepts.

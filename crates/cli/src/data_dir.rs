@@ -58,3 +58,9 @@ fn left_behind(directory: &Path, reason: &str) -> Failure {
         "add `--data-dir {directory}` to use it. If you do not need its data, move it away"
     ))
 }
+
+/// Whether a member has ever started in this directory, or was restored into it. If the directory
+/// cannot be read, the start reports that.
+pub(crate) fn has_data(directory: &Path) -> bool {
+    directory.join(tenure_replica::IDENTITY_FILE).try_exists().unwrap_or(true)
+}

@@ -169,6 +169,7 @@ impl Machine {
         self.stamp = batch.stamp;
         self.wall = batch.wall;
         self.leaderless_ms = batch.leaderless_ms;
+        self.extend_lost_period();
 
         // Handle the new term and time first, so that the transactions see their effects.
         if self.has_writer_of_old_term() {
@@ -390,9 +391,14 @@ impl Machine {
                 break;
             }
         }
+        self.run_due_objects(out);
+    }
+
+    pub(crate) fn run_due_objects(&mut self, out: &mut ApplyOutput) {
         for _ in 0..DUE_PER_ENTRY {
-            let Some(key) = self.objects.first_due(self.stamp, self.age(), self.wall) else {
-                return;
+            let Some(key) = self.running_timers().first_due(self.stamp, self.age(), self.wall)
+            else {
+                break;
             };
             self.system_commit(out, |commit| commit.object_due(&key));
             // One record file is as much work as a thousand other objects.
@@ -400,6 +406,7 @@ impl Machine {
                 break;
             }
         }
+        self.end_thaw(out);
     }
 
     /// Runs a commit that does not belong to a transaction.

@@ -60,6 +60,7 @@ pub use rules::backups::BACKUP_WAIT_MS;
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};
 pub use rules::consul::reads::{NodeEntry, ServiceEntry};
 pub use rules::counters::SEQUENCE_MAX;
+pub use rules::lost_period::UncomparedLoss;
 pub use rules::pages::page_limit;
 pub use rules::queues::reads::{JobCounts, QUEUE_STATS_MAX, QueueStats};
 pub use rules::quota::Usage;

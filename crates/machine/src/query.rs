@@ -551,8 +551,10 @@ impl Machine {
     /// entry then. `leaderless_ms` is the value that this entry will have.
     pub fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
         // This assumes no outage until then, because log time stops while there is no leader.
-        let end_of_delay =
-            self.objects.next_age().map(|age| LogTime(age.0.saturating_sub(leaderless_ms)));
+        let end_of_delay = self
+            .running_timers()
+            .next_age()
+            .map(|age| LogTime(age.0.saturating_sub(leaderless_ms)));
         self.next_log_deadline().into_iter().chain(end_of_delay).min()
     }
 
@@ -561,7 +563,7 @@ impl Machine {
     pub fn next_log_deadline(&self) -> Option<LogTime> {
         let deadlines = [
             self.waits.next_deadline(),
-            self.objects.next_deadline(),
+            self.running_timers().next_deadline(),
             self.locks.next_deadline(),
             self.rollbacks.awaits_until,
             self.recovery.locks_wait_until,
@@ -572,7 +574,7 @@ impl Machine {
     /// The earliest time of day at which an object is due. The leader must propose an entry when
     /// its clock reaches that time.
     pub fn next_wall_deadline(&self) -> Option<WallTime> {
-        self.objects.next_time()
+        self.running_timers().next_time()
     }
 
     /// The compaction that a leader should propose now. It covers everything that is older than

@@ -94,6 +94,8 @@ features! {
         GuardedDeletions,
         /// A wait can last ten years, and a sleep can end at a time of day.
         LongWaits,
+        /// The hold decides nothing, and the lost period can be repaired.
+        LostPeriods,
         /// A job remembers that its handler has used idempotency records.
         OnceOfJobs,
         /// A handler can declare patches and retire steps. Without that, a new wait or `once` stops

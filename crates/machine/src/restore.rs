@@ -49,6 +49,7 @@ use crate::entry::consul::{CatalogService, ConsulKey, TableIndex};
 use crate::entry::reply::{ApplyOutput, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::entry::tree::Znode;
+use crate::release::Feature;
 use crate::state::{Machine, Position};
 use crate::tables::history::{ChangeRing, CompactionMarks};
 use crate::tables::schema::{Config, Object, ObjectKey, Pool, Rollbacks, Service, Stored};
@@ -74,6 +75,25 @@ impl Machine {
         revision: Revision,
         identity: Option<(u64, [u8; 16])>,
     ) -> Result<Position, Rejection> {
+        self.restore_with(revision, identity, false)
+    }
+
+    /// Like [`Self::restore`], but the new cluster holds new work back until an operator resumes
+    /// it. That raises an older cluster version to the one with the rules of the hold.
+    pub fn restore_and_hold(
+        &mut self,
+        revision: Revision,
+        identity: Option<(u64, [u8; 16])>,
+    ) -> Result<Position, Rejection> {
+        self.restore_with(revision, identity, true)
+    }
+
+    fn restore_with(
+        &mut self,
+        revision: Revision,
+        identity: Option<(u64, [u8; 16])>,
+        holds: bool,
+    ) -> Result<Position, Rejection> {
         if revision <= self.revision || revision.0 >= REVISION_END {
             return Err(Rejection::invalid(format!(
                 "the restored state must begin at a revision above {}, which is that of the \
@@ -88,7 +108,11 @@ impl Machine {
         }
 
         self.snapshot_abort();
-        self.begin_recovery();
+        if holds {
+            self.begin_held_recovery(revision, identity.is_some());
+        } else {
+            self.begin_recovery();
+        }
         self.rollbacks = Rollbacks { restored_from: self.restored_from(), ..Rollbacks::default() };
         self.backups.iter_mut().for_each(|backup| backup.awaited = false);
         self.release_store(revision);
@@ -129,6 +153,11 @@ impl Machine {
             if is_clock_usable { by_clock } else { Revision(self.revision.0 + REVISIONS_SKIPPED) };
 
         self.record_lost_period(revision);
+        if self.has(Feature::LostPeriods) {
+            self.record_rollback(revision);
+            self.keep_held_locks_back();
+            self.begin_lock_wait();
+        }
         self.end_sessions_at(revision, out);
         self.advance_numbers();
         self.drop_history_before(revision);

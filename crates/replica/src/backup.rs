@@ -285,8 +285,9 @@ impl Backup {
         if restore.identity.is_none() {
             machine.keep_held_locks_back();
         }
+        let turn = if restore.awaits_resume { Machine::restore_and_hold } else { Machine::restore };
         let position =
-            machine.restore(restore.revision, restore.identity).map_err(|rejection| {
+            turn(&mut machine, restore.revision, restore.identity).map_err(|rejection| {
                 let reason = match rejection {
                     Rejection::Invalid { reason } => reason.into(),
                     other => other.to_string(),
@@ -294,9 +295,6 @@ impl Backup {
                 BackupError::Refused { reason }
             })?;
         machine.await_voters(restore.voters);
-        if restore.awaits_resume {
-            machine.await_resume();
-        }
         assert_eq!(machine.position(), position, "the log continues where the state ends");
 
         check_empty(directory)?;

@@ -438,10 +438,11 @@ impl fmt::Display for Alarm {
                 f,
                 "the cluster was restored from a backup, and lacks every later change, so new work \
                  waits. First compare its jobs, keys, pools and counters with your own records of \
-                 that period. `tenure job delete ID --force` removes a job that had finished, \
+                 that period. `tenure backup mark-done` names the jobs and keys that had finished, \
                  `tenure pool take POOL UNITS --key KEY --repair` records a lost sale, \
                  and `tenure counter set COUNTER VALUE --repair` corrects a counter. Then run \
-                 `tenure backup resume`"
+                 `tenure backup resume`. A clone needs no comparison, and only that command if it \
+                 should work"
             ),
             Self::BackupForked {
                 location,

@@ -355,6 +355,12 @@ impl Server {
             .unwrap_or(0)
     }
 
+    /// The id of this member's cluster, or `None` if it has none yet.
+    pub async fn cluster(&self) -> Option<u64> {
+        let cluster = self.driver.handle.query(Consistency::Stale, |view| view.machine.cluster());
+        cluster.await.ok().filter(|cluster| *cluster != 0)
+    }
+
     /// The accounted memory of this member's state, or `None` if the member does not respond.
     pub async fn memory(&self) -> Option<Memory> {
         self.driver.handle.query(Consistency::Stale, |view| view.machine.memory()).await.ok()

@@ -989,6 +989,9 @@ impl Simulation {
 }
 
 #[cfg(test)]
+mod lost_sales;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -197,7 +197,10 @@ def test_going_back_needs_a_clone_or_accept_loss_and_is_not_a_rollback(lone, bac
     error = refusal(*lone.restore_command(*earlier))
     for flag in "--clone", "--accept-loss":
         lone.restore(*earlier, find(flag, error))
-        assert lone.start().has_paid("old") and not lone.has_paid("later")
+        lone.start()
+        if flag == "--clone":
+            lone.resume()
+        assert lone.has_paid("old") and not lone.has_paid("later")
 
     backup.follow(lone)
     backup.await_stored(lone)

@@ -67,8 +67,8 @@ def test_a_deletion_that_finds_no_job_fails_until_the_resume(lone):
     lone.start().await_alarm("RESTORED")
 
     by_key = "job", "delete", "--queue", "refunds", "--key", "ada", "--force"
-    assert "by its id" in refusal("--endpoints", lone.endpoint, *by_key)
-    lone.tenure("job", "delete", lone.tenure("queue", "jobs", "refunds", "-o", "name").strip(), "--force")
+    lone.tenure(*by_key)
+    assert "nothing is deleted" in refusal("--endpoints", lone.endpoint, *by_key)
     lone.resume()
 
     assert not lone.call("queues:receive", queues=["refunds"], wait_ms=0).get("jobs")

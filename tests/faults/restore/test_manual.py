@@ -89,6 +89,6 @@ def test_the_first_cluster_of_the_manual_returns_with_its_usual_units(tmp_path, 
     assert "order-1" in shell(f"{variables}\n{find.replace('order-10004', 'order-1')}")
 
     repair, resume = blocks("restore.md", "## Compare, and resume")
-    shell(f"{variables}\ntenure pool create concert 10\n{repair}\n{resume}")
+    shell(f"{variables}\ntenure pool create concert 10\ntenure queue configure orders\n{repair}\n{resume}")
     shell(pay.replace("order-1", "order-2"))
     assert (tmp_path / "payments").read_text() == "paid\npaid\n"

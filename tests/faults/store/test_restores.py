@@ -74,6 +74,29 @@ def test_a_claim_keeps_the_rows_of_the_lost_period_and_fences_the_old_cluster(pr
         assert restored.keys(prefix="after") == ["after the backup"]
 
 
+def test_a_take_and_a_refund_of_the_lost_period_change_the_pool_once(member, store, tmp_path):
+    week_ms = 7 * 86_400_000  # Only records with similar retentions share a file.
+    member.run("pool", "create", "hall", "10")
+    member.run("pool", "take", "hall", "2", "--key", "early")
+    member.evict(retention_ms=week_ms)
+    member.run("backup", "save", tmp_path / "backup")
+    take = "pool", "take", "hall", "4", "--key", "lost"
+    refund = "pool", "return", "hall", "1", "--key", "early", "--refund", "credit"
+    member.run(*take)
+    member.run(*refund)
+    member.evict(retention_ms=week_ms)
+    member.kill()
+
+    restored = Member(*store_flags(store.url))
+    tenure("restore", tmp_path / "backup", "--data-dir", restored.data, "--name", restored.name, "--replace")
+    with restored:
+        restored.follow(restored.await_problem(UNAVAILABLE, "claim"), "store claim")
+        for _ in range(2):
+            restored.run(*take, "--repair")
+            restored.run(*refund)
+        assert restored.call("pools:get", name="hall")["pool"]["confirmed"] == "5"
+
+
 @pytest.mark.parametrize("remedy", ["restore the database", "accept the loss"])
 def test_production_takes_the_store_back_from_a_drill_that_has_overwritten_rows(production, store, backup, remedy):
     keys = production.evict()
@@ -160,6 +183,7 @@ def test_a_clone_accepts_keys_without_the_database(production, store, tmp_path):
     with clone:
         assert "start it without --record-store" in hint and "store detach" not in hint
         clone.assert_paid("recent")
+        clone.run("backup", "resume")
         assert clone.once(["old", "new"]) == ["old", "new"]
         assert not clone.count("attached") and not clone.count("stored_records")
         assert not clone.problems()
@@ -167,6 +191,7 @@ def test_a_clone_accepts_keys_without_the_database(production, store, tmp_path):
 
 def test_a_clone_cannot_use_or_claim_the_store(production, store, backup):
     with restore(backup, store, "--clone") as clone:
+        clone.run("backup", "resume")
         keys = clone.fill(2)
         clone.await_problem(STALLED, "without --record-store")
         assert_cannot_claim(clone)

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum as _};
-use serde_json::Value;
+use futures_util::StreamExt as _;
+use serde_json::{Value, json};
 use tenure_client::{Client, Code, JobHandle, JobResultError, SendOutcome};
 use tenure_replica::ProblemKind;
 use tenure_wire::tenure::v1;
@@ -13,12 +14,15 @@ use tenure_wire::tenure::v1;
 use crate::commands::find::RecordPages;
 use crate::commands::once::{DecisionArg, ErrorArgs, ResultArgs, for_scope};
 use crate::commands::queue::{purge_request, with_cancel_hint};
-use crate::common::{duration, flag, operands, print_deleted, quoted, readable, text_or_bytes};
+use crate::common::{
+    duration, flag, names_or_lines, operands, print_deleted, quoted, readable, text_or_bytes,
+};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::listing::Listing;
 use crate::output::{
     format_duration_ms, format_timestamp, preview, print_extra_table, print_fields, show,
+    show_document, single_line,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -94,7 +98,8 @@ pub(crate) enum JobCommand {
     },
     /// Let a job go on that was stopped because its handler's steps have changed
     ///
-    /// Its new step runs. If it was renamed, this repeats its work: restore its name instead.
+    /// Its new step runs. If it was renamed, this repeats its work: correct the code as
+    /// docs/guides/versioning.md shows, and use `run-now` instead.
     Continue(JobArg),
     /// Cancel a job; if it is running, its worker is asked to stop
     ///
@@ -109,10 +114,13 @@ pub(crate) enum JobCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Delete a job that is not running
+    /// Delete jobs that are not running
     Delete {
         #[command(flatten)]
         job: JobArg,
+        /// More ids. If the first is `-`, each line of standard input has one
+        #[arg(value_name = "MORE", requires = "job")]
+        more: Vec<String>,
         /// Delete it even if it would miss its cleanup, or has a step or a `once` that is done or
         /// may be. While new work waits after a restore or a rollback, also if it is shown as
         /// running
@@ -232,7 +240,14 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
             let reply = client.change(request).await?;
             show_cancellation(job.name(), &reply.state)
         }
-        JobCommand::Delete { job, force } => delete(&client, &job, force).await,
+        JobCommand::Delete { job, more, force } if more.is_empty() && job.name() != "-" => {
+            let (name, existed) = delete(&client, &job, force).await?;
+            show::<v1::SweepReply>(name, || print_deleted(existed))
+        }
+        JobCommand::Delete { job, more, force } => {
+            let ids = names_or_lines(job.job.into_iter().chain(more).collect())?;
+            delete_all(&client, ids, force).await
+        }
     }
 }
 
@@ -523,16 +538,50 @@ fn show_cancellation(id: &str, state: &str) -> CommandResult {
     }
 }
 
-/// Deletes a job by purging it from its queue, or explains why the server kept it.
-async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
+/// Deletes many jobs at once. One that cannot be deleted does not stop the others.
+async fn delete_all(client: &Client, ids: Vec<String>, force: bool) -> CommandResult {
+    const AT_ONCE: usize = 64;
+
+    let total = ids.len();
+    let deletions = futures_util::stream::iter(ids).map(async |id| {
+        delete(client, &JobArg { job: Some(id), queue: None, key: None }, force).await
+    });
+    let mut deletions = deletions.buffered(AT_ONCE);
+
+    let (mut count, mut skipped) = (0u64, 0u64);
+    let mut last_failure = None;
+    while let Some(deletion) = deletions.next().await {
+        match deletion {
+            Ok((_, existed)) => count += u64::from(existed),
+            Err(failure) if failure.exit == exit::UNAVAILABLE => {
+                return Err(failure.hint("some of the jobs are not deleted: repeat the command"));
+            }
+            Err(failure) => {
+                err!("{}", single_line(&failure.message));
+                skipped += 1;
+                last_failure = Some(failure);
+            }
+        }
+    }
+
+    let document = json!({ "count": count.to_string(), "skipped": skipped.to_string() });
+    let shown = show_document(count, document, || out!("deleted {count} of {total}"));
+    let Some(failure) = last_failure else { return shown };
+    Err(Failure { message: format!("{skipped} of the jobs were not deleted"), ..failure })
+}
+
+/// Deletes a job by purging it from its queue, or explains why the server kept it. Returns its
+/// name, and whether it existed.
+async fn delete(client: &Client, job: &JobArg, force: bool) -> Result<(String, bool), Failure> {
     let Some(job) = optional(job.read(client).await)? else {
         // An operator who takes this for a deletion would resume, and the job would run again.
         if has_lost_writes(client).await? {
             let reason = format!("job {} was not found, so nothing is deleted", quoted(job.name()));
-            let hint = "name a cleanup by its id, and check that you may read the job's queue";
+            let hint = "check that you may read its queue. `tenure backup mark-done` keeps the key \
+                of a lost job used";
             return Err(Failure::new(exit::NOT_FOUND, reason).hint(hint));
         }
-        return show::<v1::SweepReply>(job.name(), || print_deleted(false));
+        return Ok((job.name().to_owned(), false));
     };
     let id = job.id.clone();
     let request = v1::PurgeRequest { ids: vec![id.clone()], force, ..purge_request(&job.queue) };
@@ -548,7 +597,7 @@ async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
     }
 
     if reply.count > 0 {
-        return show::<v1::SweepReply>(&id, || print_deleted(true));
+        return Ok((id, true));
     }
 
     let title = job_title(&id, job.key());

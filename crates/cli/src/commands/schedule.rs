@@ -42,7 +42,8 @@ pub(crate) enum ScheduleCommand {
         /// The calendar does not move. Only `tenure serve --dev` accepts a future time.
         #[arg(long, value_name = "TIME", value_parser = tick_time)]
         at: Option<TickTime>,
-        /// Also run a past tick that is not listed as missed; its job may have run before
+        /// Also run a past tick that is not listed as missed, or is from before a restore; its job
+        /// may have run before
         #[arg(long, requires = "at")]
         force: bool,
     },
@@ -190,10 +191,16 @@ fn run_failure(name: &str, error: Error) -> Failure {
     let hint = if let Some(next) = fact("next").and_then(|ms| ms.parse().ok()) {
         Some(format!("the following tick is {}", format_in_zone(next, "UTC")))
     } else {
-        (fact("state").as_deref() == Some("not-missed")).then(|| {
-            let get = format!("{} schedule get {}", command_prefix(), operands([name]));
-            format!("`{get}` shows the missed ticks; --force runs this one anyway")
-        })
+        let get = format!("{} schedule get {}", command_prefix(), operands([name]));
+        match fact("state").as_deref() {
+            Some("not-missed") => {
+                Some(format!("`{get}` shows the missed ticks; --force runs this one anyway"))
+            }
+            Some("may-have-run") => {
+                Some("check your own records, and add --force if it has not run".to_owned())
+            }
+            _ => None,
+        }
     };
     Failure::from(error).hint_if(hint)
 }
@@ -229,7 +236,12 @@ fn print_schedule(schedule: &v1::Schedule) {
     let name = operands([&schedule.name]);
     if let Some(range) = schedule.missed.first() {
         let at = format_in_zone(range.first_unix_ms, &range.time_zone);
-        out!("\nrun the first missed tick: {tenure} schedule run --at {at} {name}");
+        let run = format!("{tenure} schedule run --at {at} {name}");
+        if range.may_have_run {
+            out!("\nif the first has not run:  {run} --force");
+        } else {
+            out!("\nrun the first missed tick: {run}");
+        }
     }
     if !schedule.missed.is_empty() || schedule.missed_unlisted > 0 {
         out!("give up all missed ticks:  {tenure} schedule dismiss {name}");
@@ -244,7 +256,11 @@ fn missed_ticks(schedule: &v1::Schedule) -> Vec<String> {
     let ranges = schedule.missed.iter().map(|range| {
         let [first, last] = [range.first_unix_ms, range.last_unix_ms]
             .map(|at| format_in_zone(at, &range.time_zone));
-        if range.count == 1 { first } else { format!("{first} to {last} ({} ticks)", range.count) }
+        let ticks = match range.count {
+            1 => first,
+            count => format!("{first} to {last} ({count} ticks)"),
+        };
+        if range.may_have_run { format!("{ticks}: may have run before a restore") } else { ticks }
     });
     older.into_iter().chain(ranges).collect()
 }

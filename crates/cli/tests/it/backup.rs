@@ -34,7 +34,7 @@ fn restore(file: &Path, directory: &Path, more: &[&str]) -> CommandOutput {
 }
 
 /// Restores a backup, and starts a server on the new directory.
-fn restored(file: &Path, more: &[&str]) -> Server {
+pub(crate) fn restored(file: &Path, more: &[&str]) -> Server {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let output = restore(file, &data, more);
@@ -139,7 +139,7 @@ fn with_all_protocols(backup: Option<(&Path, &[&str])>) -> (Server, String, Stri
     (server, zookeeper, consul)
 }
 
-fn backup_of(server: &Server) -> PathBuf {
+pub(crate) fn backup_of(server: &Server) -> PathBuf {
     let file = server.directory.path().join("backup");
     save(server, &file);
     file
@@ -702,14 +702,17 @@ fn the_lost_period_of_a_second_restore_begins_with_that_of_the_first() {
 }
 
 #[test]
-fn a_backup_with_a_damaged_header_is_not_replaced() {
+fn a_file_whose_cluster_cannot_be_told_is_not_replaced() {
     let (server, file, _) = saved();
     let mut damaged = fs::read(&file).unwrap();
     damaged[20] ^= 1;
-    fs::write(&file, &damaged).unwrap();
 
-    let refused = tenure(&server.address, &["backup", "save", file.to_str().unwrap()]);
+    for contents in [damaged, b"\x1f\x8b compressed".to_vec()] {
+        fs::write(&file, &contents).unwrap();
 
-    assert!(refused.code != 0 && refused.err.contains("move it away"), "{}", refused.err);
-    assert_eq!(fs::read(&file).unwrap(), damaged);
+        let refused = tenure(&server.address, &["backup", "save", file.to_str().unwrap()]);
+
+        assert!(refused.code != 0 && refused.err.contains("move it away"), "{}", refused.err);
+        assert_eq!(fs::read(&file).unwrap(), contents);
+    }
 }

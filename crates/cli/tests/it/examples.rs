@@ -36,7 +36,11 @@ const PROGRAMS: [&str; 4] = ["psql", "mysql", "sqlite3", "make-report"];
 
 /// The setup script that creates what the examples of a command expect. A line `A=>B` in the
 /// script's output replaces A with B in the examples.
-const SETUP: [(&str, &str); 13] = [
+const SETUP: [(&str, &str); 14] = [
+    (
+        "backup mark-done",
+        "tenure queue put orders x --key order-50; echo k | tee {paid,requests}.txt",
+    ),
     ("get, kv get", "tenure put config/colour green"),
     ("put, kv put", HELD_LOCK),
     ("queue work", "tenure queue put mails x"),

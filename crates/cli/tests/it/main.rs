@@ -37,6 +37,7 @@ mod idem_keys;
 mod idem_layers;
 mod limits;
 mod lock;
+mod lost_period;
 mod members;
 mod migrate;
 mod nesting;

@@ -463,6 +463,8 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Queues.Release", r#"{"id":"$job","token":"1"}"#, "FENCED"),
     ("Queues.Heartbeat", r#"{"id":"$job","token":"1"}"#, "FENCED"),
     ("Queues.Wait", r#"{"id":"$job","token":"1","name":"paid"}"#, "FENCED"),
+    ("Queues.Patch", r#"{"id":"$job","token":"1","name":"survey"}"#, "FENCED"),
+    ("Queues.Retire", r#"{"id":"$job","token":"1","names":["paid"]}"#, "FENCED"),
     ("Queues.Send", r#"{"id":"1-0","name":"paid","value":"1"}"#, "NOT_FOUND"),
     ("Queues.RunNow", r#"{"queue":"q","key":"never"}"#, "NOT_FOUND"),
     ("Queues.Cancel", r#"{"id":"1-0"}"#, "NOT_FOUND"),

@@ -94,7 +94,8 @@ fn another_payload_names_the_flag_that_returns_the_first_job() {
     let refused = tenure(at, &["queue", "put", "q", "9:01", "--key", "booking"]);
     assert!(refused.code == 15 && refused.err.contains("--keep-first"), "{refused:?}");
 
-    assert_eq!(ok(at, &["queue", "put", "q", "9:01", "--key", "booking", "--keep-first"]), first);
+    let kept = ok(at, &["queue", "put", "q", "9:01", "--key", "booking", "--keep-first"]);
+    assert_eq!(kept, first.replace('\n', " duplicate\n"));
     assert_eq!(receive(&server)["payload"], "9:00");
 }
 

@@ -46,7 +46,7 @@ macro_rules! list_of_changes {
                 IdempotencyFail(IdempotencyFailRequest) = 54: write Idempotency scope;
                 IdempotencyReconcile(IdempotencyReconcileRequest) = 55: manage Idempotency scope;
                 IdempotencyDelete(IdempotencyDeleteRequest) = 57: manage Idempotency scope;
-                JobEnqueue(EnqueueRequest) = 60: write Queues queue;
+                JobEnqueue(EnqueueRequest) = 60: itself;
                 JobReceive(ReceiveRequest) = 61: itself;
                 JobAck(AckRequest) = 62: itself;
                 JobNack(NackRequest) = 63: write job;
@@ -118,6 +118,7 @@ macro_rules! list_of_changes {
                 RestoreConfigure(RestoreConfigureRequest) = 172: itself;
                 BackupReportFork(BackupReportForkRequest) = 173: itself;
                 BackupAcceptLoss(BackupAcceptLossRequest) = 174: itself;
+                BackupMarkDone(BackupMarkDoneRequest) = 175: itself;
             }
         }
     };

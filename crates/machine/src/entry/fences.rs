@@ -113,7 +113,8 @@ impl Call {
             | Self::BackupForget(_)
             | Self::RestoreConfigure(_)
             | Self::BackupReportFork(_)
-            | Self::BackupAcceptLoss(_) => None,
+            | Self::BackupAcceptLoss(_)
+            | Self::BackupMarkDone(_) => None,
         }
     }
 }

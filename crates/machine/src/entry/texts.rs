@@ -56,6 +56,8 @@ frozen! {
     CLEANUP_STOPPED = "its job has succeeded after all: check before you retry it";
     STEP_DELETED = "its record was deleted";
     RAN_WITHOUT_STEPS = "its job failed or crashed before any step, and may have done this work";
+    MARKED_DONE = "an operator has marked it as done";
+    ANY_REQUEST = "any";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -153,7 +155,7 @@ mod tests {
         let digest = hex::encode(Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
-            "931bb53aadf473c6",
+            "3fdfe21c27682cf7",
             "add a new text, and use it from a new cluster version"
         );
     }

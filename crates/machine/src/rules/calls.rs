@@ -189,6 +189,7 @@ impl Commit<'_> {
         logged.call.check()?;
         self.server_input = logged.server_input;
         let reply = logged.call.run(self);
+        let reply = reply.map_err(|rejection| self.m.rejection_of(&logged.call, rejection));
         reply.map(Into::into).inspect_err(|rejection| {
             self.m.metrics.record_rejection(logged.call.token_kind(), rejection)
         })

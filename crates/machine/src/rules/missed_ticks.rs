@@ -21,6 +21,7 @@ use crate::entry::rule_error::{RuleError, ensure};
 use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::schedules::{LATE_MS, check_name, job_of};
+use crate::state::Machine;
 use crate::tables::schema::{MissedRange, Schedule, WorkKey};
 
 const RANGES_MAX: usize = 32;
@@ -65,6 +66,13 @@ impl Commit<'_> {
             ensure(position.may_be_future, "at_unix_ms", reason)?;
         } else {
             schedule.take_past_tick(name, at, position, force)?;
+            if at <= self.m.lost_until().0 && !force {
+                let reason = format!(
+                    "this tick of `{name}` is from before a restore, which has lost whether it has \
+                     run: only `force` runs it"
+                );
+                return Err(RuleError::conflict(name, reason).fact("state", "may-have-run"));
+            }
         }
 
         let job = job_of(&schedule.plan, name, at);
@@ -219,13 +227,14 @@ impl MissedRange {
     }
 
     /// The server completes a range that is not counted.
-    pub(super) fn to_message(&self) -> v1::MissedTicks {
+    pub(super) fn to_message(&self, machine: &Machine) -> v1::MissedTicks {
         v1::MissedTicks {
             first_unix_ms: self.ticks.first,
             last_unix_ms: self.ticks.last,
             count: self.ticks.count,
             calendar: self.calendar.to_string(),
             time_zone: self.time_zone.to_string(),
+            may_have_run: self.ticks.first <= machine.lost_until().0,
         }
     }
 }

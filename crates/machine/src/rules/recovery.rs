@@ -14,13 +14,16 @@
 //! Pools and counters have gone back, and the buyers of the lost period never retry. So new work
 //! and all changes of counters wait until an operator has compared them with the application's
 //! records, and resumes the cluster. Meanwhile, only calls that say `repair` take units or set a
-//! counter. `rollbacks.rs` says what new work is.
+//! counter. `rollbacks.rs` says what new work is, and `marks.rs` how it is marked as done.
+//!
+//! A clone is held too, because a worker that reaches it would repeat the original's work.
 //!
 //! # Locks
 //!
 //! A holder trusts its lock until its TTL ends, even if it has not reached the new cluster yet. So
 //! a lock that the backup shows as held is kept back for its holder's TTL. The backup lacks the
-//! grants of the lost period, so all other native locks wait for the default TTL.
+//! grants of the lost period, so all other native locks wait for the default TTL. The same holds
+//! after an accepted rollback.
 //!
 //! # The settle period
 //!
@@ -39,10 +42,13 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::release::Feature;
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
+use crate::rules::queues::steps::is_unresolved;
 use crate::state::Machine;
 use crate::tables::members::MEMBERS_MAX;
 use crate::tables::permissions::Verb;
-use crate::tables::schema::{Counter, Kind, ObjectKey, Pool, Recovery};
+use crate::tables::schema::{
+    Counter, DEAD, DONE, IdempotencyRecord, Kind, ObjectKey, Pool, Recovery, Stored as _,
+};
 use crate::types::*;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
@@ -68,9 +74,34 @@ impl Machine {
         self.recovery = Recovery {
             backup_wall: self.wall,
             previous_restore: self.restored_at,
+            loss: std::mem::take(&mut self.recovery.loss),
             ..Recovery::default()
         };
         self.begin_settle_period();
+    }
+
+    /// Also holds new work back, in a state that is being restored at `revision`.
+    pub(crate) fn begin_held_recovery(&mut self, revision: Revision, is_clone: bool) {
+        let loss = self.loss_by_restore(revision);
+        let is_held_clone = is_clone || self.recovery.is_held_clone;
+        self.begin_recovery();
+
+        let version = Feature::LostPeriods.version().min(self.supported_version);
+        self.cluster_version = self.cluster_version.max(version);
+        self.recovery.awaits_resume = true;
+        if self.has(Feature::LostPeriods) {
+            self.recovery.is_held_clone = is_held_clone;
+            self.recovery.loss = loss;
+        }
+
+        // A clone has its own issuer, so nobody holds its locks.
+        if !is_clone {
+            self.begin_lock_wait();
+        }
+    }
+
+    pub(crate) fn begin_lock_wait(&mut self) {
+        self.recovery.locks_wait_until = Some(self.stamp.plus(RESTORED_LOCK_WAIT_MS));
     }
 
     pub(super) fn begin_settle_period(&mut self) {
@@ -92,14 +123,6 @@ impl Machine {
         self.recovery.settle_until.0.saturating_sub(self.recovery.began.0)
     }
 
-    /// Holds new work back in a state that was just restored. That is a rule of cluster version 2,
-    /// so it raises an older version.
-    pub fn await_resume(&mut self) {
-        self.cluster_version = self.cluster_version.max(Feature::RestoreHold.version());
-        self.recovery.awaits_resume = true;
-        self.recovery.locks_wait_until = Some(self.stamp.plus(RESTORED_LOCK_WAIT_MS));
-    }
-
     /// Whether this restored cluster holds new work back until an operator resumes it.
     pub fn awaits_resume(&self) -> bool {
         self.recovery.awaits_resume
@@ -114,6 +137,36 @@ impl Machine {
         let reason = "the cluster was restored from a backup, so new work and changes of counters \
             wait until an operator runs `tenure backup resume`: see `tenure status`";
         Err(RuleError::new(RuleErrorCode::AwaitingResume, reason))
+    }
+
+    /// Whether this is a clone that no operator has resumed.
+    pub fn is_held_clone(&self) -> bool {
+        self.recovery.is_held_clone
+    }
+
+    /// Refuses to resume a clone that would repeat the original's work.
+    fn check_clone_is_idle(&self) -> Result<(), RuleError> {
+        if !self.is_held_clone() {
+            return Ok(());
+        }
+
+        // The outcome of a running attempt is unknown too, because its worker has the original.
+        let records = self.objects.table.iter().filter_map(|(_, it)| IdempotencyRecord::of(it));
+        let outcomes = records.filter(|record| is_unresolved(record)).count() as u64;
+        let states = self.job_counts().states;
+        let jobs = states[..DONE].iter().sum::<u64>() + states[DEAD];
+        if jobs + outcomes == 0 {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "this clone has unfinished work (jobs: {jobs}, unknown outcomes: {outcomes}). It has \
+             new effect keys, so their steps would run again, even the finished ones, and no \
+             provider would recognise them. If it reaches no real provider, add --force. To \
+             continue the original's work, restore with --replace instead"
+        );
+        let refusal = RuleError::new(RuleErrorCode::Conflict, reason);
+        Err(refusal.fact("jobs", jobs).fact("unknown_outcomes", outcomes))
     }
 
     /// Whether no native lock is granted at present.
@@ -255,6 +308,7 @@ impl Rule for v1::RestoreConfigureRequest {
 
     fn clear_newer_fields(&mut self, cluster_version: u16) {
         Feature::RestoreHold.clear_unless_in(cluster_version, &mut self.resume);
+        Feature::LostPeriods.clear_unless_in(cluster_version, &mut self.force);
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -286,6 +340,10 @@ impl Rule for v1::RestoreConfigureRequest {
             return Err(RuleError::new(RuleErrorCode::Conflict, reason).into());
         }
 
+        if self.resume && !self.force {
+            machine.check_clone_is_idle()?;
+        }
+
         if let Some(ms) = self.settle_remaining_ms.filter(|_| has_period) {
             // While the cluster waits, the period has not begun.
             let is_waiting = machine.is_waiting_copy() || machine.awaits_resume();
@@ -306,6 +364,9 @@ impl Rule for v1::RestoreConfigureRequest {
         if resumed {
             machine.restart_settle_period();
             machine.recovery.awaits_resume = false;
+            machine.recovery.is_held_clone = false;
+            // A clock that was ahead at the start must not stop schedules until then.
+            machine.recovery.loss.until = machine.recovery.loss.until.min(machine.wall);
             machine.sums.event([sum_event::RESTORED, machine.stamp.0, 0]);
         }
 

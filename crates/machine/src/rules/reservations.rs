@@ -901,6 +901,13 @@ impl Commit<'_> {
         else {
             return;
         };
+
+        // The store may say that this cart was confirmed in a lost period.
+        let is_from_backup = hold.token < self.m.epoch() && self.m.has_store();
+        if let Some(work_key) = hold.key.as_ref().filter(|_| is_from_backup) {
+            self.erase_row(&work_key.record_key(key.namespace()));
+        }
+
         let quantity = hold.quantity;
         self.put_object(key, Hold { state, until: self.m.stamp.plus(KEPT_MS), ..hold });
         let pool_key = pool_of(key);

@@ -25,8 +25,8 @@
 //!
 //! *New work* is whatever could run twice, repeat a number, or be confirmed to a customer and then
 //! be discarded by a restore: attempts, deliveries, enqueues, values for jobs, reservations,
-//! sequences and grants of native locks. Callers that already wait keep their places, and no clock
-//! stops.
+//! sequences and grants of native locks. Callers that already wait keep their places. `freeze.rs`
+//! says what else waits.
 //!
 //! # Limits
 //!
@@ -193,8 +193,9 @@ impl Machine {
         if was_rolled_back && !self.is_rolled_back() {
             self.end_waits_of_lost_history(out);
             self.skip_lost_period(out);
-        } else if held_work && !self.holds_work() {
-            self.serve_held_waiters(out);
+        }
+        if held_work && !self.holds_work() {
+            self.thaw(out);
         }
         result
     }

@@ -26,6 +26,7 @@ use crate::commit::Commit;
 use crate::entry::command::ServerInput;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, duration_in_words, ensure, text};
 use crate::release::Feature;
+use crate::rules::lost_sales::Origin;
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::record_list::{RecordList, invalid_page_token};
 use crate::rules::reservations::check_pool;
@@ -33,13 +34,14 @@ use crate::rules::work_keys::{
     KEY_RETENTION_DEFAULT_MS, WorkEnd, check_key, effect_key_of_work, is_of_pool, pool_of_scope,
     scope_of_pool,
 };
+use crate::state::Machine;
 use crate::tables::record_index::split_name;
 use crate::tables::schema::{Hold, IdempotencyRecord, ObjectKey, Pool, RecordState, WorkKey};
 use crate::types::*;
 
 // The values of `WorkEnd::state`. A value above `RETURNED` says that this many more than `RETURNED`
 // units were refunded, but not all.
-const CONFIRMED: u32 = 1;
+pub(super) const CONFIRMED: u32 = 1;
 pub(super) const RETURNED: u32 = 2;
 
 /// A sale, as its record has it.
@@ -48,16 +50,22 @@ struct Sale {
     changed_at: LogTime,
     /// When the key is forgotten.
     until: LogTime,
+    origin: Origin,
+    /// Whether its last refund is lost: see `lost_sales.rs`.
+    has_lost_change: bool,
 }
 
 impl Sale {
-    /// `None` if the record has expired, or is from a deleted pool with the same name.
-    fn of(record: &IdempotencyRecord, created: Revision, now: LogTime) -> Option<Self> {
+    /// `None` if the record has expired, is from a deleted pool with the same name, or is lost.
+    fn of(record: &IdempotencyRecord, created: Revision, machine: &Machine) -> Option<Self> {
         let RecordState::Done(done) = &record.state else { return None };
+        let now = machine.stamp;
         let index = done.stored_result().status;
         let end = WorkEnd { revision: record.attempt, index, state: record.number };
         let is_live = record.attempt >= created && record.state_at(now).is_some();
-        is_live.then(|| Self {
+        (is_live && !machine.is_lost_sale(record)).then(|| Self {
+            origin: Origin::of(record),
+            has_lost_change: machine.has_lost_change(record),
             end,
             changed_at: done.at,
             until: now.plus(record.remaining_ms(now)),
@@ -67,6 +75,15 @@ impl Sale {
     /// The number of units that were sold. Zero if it is too large to be known.
     fn quantity(&self) -> u64 {
         self.end.index.into()
+    }
+
+    fn counts_lost_refunds(&self) -> bool {
+        self.has_lost_change || self.origin.counts_lost_refunds
+    }
+
+    /// The origin of the record that replaces this one.
+    fn next_origin(&self, is_whole_return: bool) -> Origin {
+        Origin::new(self.counts_lost_refunds() && !is_whole_return, is_whole_return)
     }
 
     fn returned(&self) -> u64 {
@@ -161,7 +178,12 @@ impl Commit<'_> {
     pub(super) fn confirm_key(&mut self, key: &WorkKey, token: Revision, quantity: u64) {
         let end =
             WorkEnd { revision: token, index: quantity.try_into().unwrap_or(0), state: CONFIRMED };
-        self.end_work(self.txn.namespace, key, end, 0);
+        self.store_sale(key, end, 0, Origin::default());
+    }
+
+    /// Stores the record of a sale or a refund.
+    fn store_sale(&mut self, key: &WorkKey, end: WorkEnd, extra_ms: u64, origin: Origin) {
+        self.end_work(self.txn.namespace, key, end, extra_ms, origin.algorithm(self.m));
     }
 
     /// Whether the key of a confirmation is already sold. Refuses another quantity than that of
@@ -221,17 +243,29 @@ impl Commit<'_> {
         let namespace = self.txn.namespace;
         let work_key = WorkKey::of_sale(&it.name, &it.key, it.quantity, KEY_RETENTION_DEFAULT_MS)
             .expect("a sale has a key");
-        let sale = self.ended_work(namespace, &work_key, pool.created).map_err(|error| {
+        self.ended_work(namespace, &work_key, pool.created).map_err(|error| {
             let reason = "has another quantity: to return a part, give the refund an id";
             reword_mismatch(error, format!("the sale `{}` {reason}", it.key))
         })?;
 
-        let (end, _) = sale.ok_or_else(|| no_sale(it, pool))?;
-        if end.state == RETURNED {
+        let sale = self.sale(&it.name, &it.key, pool)?.ok_or_else(|| no_sale(it, pool))?;
+        if sale.end.state == RETURNED && !sale.has_lost_change {
             return Ok(0);
         }
-        self.end_work(namespace, &work_key, WorkEnd { state: RETURNED, ..end }, 0);
-        Ok(it.quantity - refunded(end))
+        if sale.end.state == RETURNED && !sale.origin.is_whole_return {
+            let reason = format!(
+                "`{}` was returned in the period that a restore has lost, and it is not known how \
+                 many units that has freed: repeat its refunds with their ids, and return the rest \
+                 without a key",
+                it.key
+            );
+            return Err(pool.refuse(RuleErrorCode::Conflict, &it.name, reason));
+        }
+
+        let units = it.quantity - refunded(sale.end);
+        let end = WorkEnd { state: RETURNED, ..sale.end };
+        self.store_sale(&work_key, end, 0, sale.next_origin(units == it.quantity));
+        Ok(units)
     }
 
     fn refund(
@@ -245,15 +279,39 @@ impl Commit<'_> {
 
         // The refunds of an earlier sale with the same key do not count.
         let since = sale.as_ref().map_or(pool.created, |sale| sale.end.revision);
-        let first = self.ended_work(namespace, &refund_key, since).map_err(|error| {
+        let with_change = |is_lost: bool| {
+            let counts = |record: &IdempotencyRecord| {
+                record.attempt >= since && self.m.has_lost_change(record) == is_lost
+            };
+            refund_key.check_quantity(self.ended_use(namespace, &refund_key, counts)?)
+        };
+        let explain = |error| {
             let reason = "has returned another quantity: a new refund needs a new id";
             reword_mismatch(error, format!("the refund `{}` of `{}` {reason}", it.refund, it.key))
-        })?;
-        if first.is_some() {
+        };
+        if with_change(false).map_err(explain)?.is_some() {
             return Ok(0);
         }
 
         let sale = sale.ok_or_else(|| no_sale(it, pool))?;
+        let is_counted =
+            sale.counts_lost_refunds() && with_change(true).map_err(explain)?.is_some();
+        if !is_counted {
+            self.count_refund(it, pool, &sale)?;
+        }
+
+        let end = WorkEnd { revision: sale.end.revision, index: 0, state: RETURNED };
+        self.store_sale(&refund_key, end, sale.until.0 - self.m.stamp.0, Origin::default());
+        Ok(it.quantity)
+    }
+
+    /// Adds a refund to its sale. Refuses more units than are left.
+    fn count_refund(
+        &mut self,
+        it: &v1::PoolReturnRequest,
+        pool: Pool,
+        sale: &Sale,
+    ) -> Result<(), RuleError> {
         let is_known = (1..u32::MAX).contains(&sale.end.index);
         ensure(is_known, "refund", "a sale of this size can only return as a whole")?;
         let left = sale.quantity() - sale.returned();
@@ -273,18 +331,15 @@ impl Commit<'_> {
         };
         let sale_key =
             WorkKey::of_sale(&it.name, &it.key, sale.quantity(), 0).expect("a sale has a key");
-        self.end_work(namespace, &sale_key, WorkEnd { state, ..sale.end }, 0);
-
-        let end = WorkEnd { revision: sale.end.revision, index: 0, state: RETURNED };
-        self.end_work(namespace, &refund_key, end, sale.until.0 - self.m.stamp.0);
-        Ok(it.quantity)
+        self.store_sale(&sale_key, WorkEnd { state, ..sale.end }, 0, sale.next_origin(false));
+        Ok(())
     }
 
     /// The sale with this key, whatever its quantity.
     fn sale(&self, name: &str, key: &str, pool: Pool) -> Result<Option<Sale>, RuleError> {
         let Some(work_key) = WorkKey::in_pool(name, key) else { return Ok(None) };
         let record = self.record(&work_key.record_key(self.txn.namespace))?;
-        Ok(record.and_then(|record| Sale::of(&record, pool.created, self.m.stamp)))
+        Ok(record.and_then(|record| Sale::of(&record, pool.created, self.m)))
     }
 }
 
@@ -296,7 +351,8 @@ impl Read for v1::ReservationGetRequest {
         check_key(&self.key, None)?;
         let work_key = WorkKey::in_pool(&self.pool, &self.key)
             .ok_or_else(|| RuleError::invalid("key", "specify the key of the reservation"))?;
-        let pool = view.get::<Pool>("pool", &self.pool)?;
+        let provisional = |refusal| view.machine.provisional(refusal);
+        let pool = view.get::<Pool>("pool", &self.pool).map_err(provisional)?;
 
         let key = work_key.record_key(view.namespace);
         let reservation = match view.machine.hold_with_key(view.namespace, &self.pool, &self.key) {
@@ -308,7 +364,7 @@ impl Read for v1::ReservationGetRequest {
                 record.and_then(|record| view.sale_message(key.name(), &record, pool.created))
             }
         };
-        let reservation = reservation.ok_or_else(|| no_hold(&self.pool, &self.key))?;
+        let reservation = reservation.ok_or_else(|| provisional(no_hold(&self.pool, &self.key)))?;
         Ok(v1::ReservationGetReply { header: None, reservation: Some(reservation) })
     }
 }
@@ -391,7 +447,7 @@ impl QueryContext<'_> {
         record: &IdempotencyRecord,
         created: Revision,
     ) -> Option<v1::KeyedReservation> {
-        let sale = Sale::of(record, created, self.machine.stamp)?;
+        let sale = Sale::of(record, created, self.machine)?;
         Some(v1::KeyedReservation {
             state: if sale.end.state == RETURNED { "returned" } else { "confirmed" }.to_owned(),
             token: sale.end.revision.0,

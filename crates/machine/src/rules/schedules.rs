@@ -36,8 +36,8 @@ use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{
-    BACKOFF, DEAD, JOB_STATES, Job, JobState, LEASED, MissedRange, ObjectKey, RunOutcome, Schedule,
-    TickFailure, WAITING, WorkKey,
+    BACKOFF, DEAD, JOB_STATES, Job, JobState, LEASED, ObjectKey, RunOutcome, Schedule, TickFailure,
+    WAITING, WorkKey,
 };
 use crate::types::*;
 
@@ -254,8 +254,11 @@ impl Commit<'_> {
             return TickOutcome::Stale;
         }
 
-        // The tick stays due, as in an outage.
-        if self.m.holds_work() {
+        // A tick of a lost period may have run, so it is only listed as missed. During a hold, any
+        // other tick stays due, as in an outage.
+        let is_lost = tick.at <= self.m.lost_until().0 && self.m.has(Feature::LostPeriods);
+        let must_wait = if is_lost { tick.run } else { self.m.holds_work() };
+        if must_wait {
             return TickOutcome::Stale;
         }
 
@@ -467,7 +470,7 @@ impl Schedule {
             last_run_state: self.last_run_state(last_job).unwrap_or_default().to_owned(),
             failed_job_id: self.failed_job().map(|id| id.to_string()).unwrap_or_default(),
 
-            missed: self.missed.iter().map(MissedRange::to_message).collect(),
+            missed: self.missed.iter().map(|range| range.to_message(view.machine)).collect(),
             missed_unlisted: self.missed_unlisted,
             missed_total: self.missed_total,
             ..(*self.plan).clone()

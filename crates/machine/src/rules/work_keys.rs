@@ -19,12 +19,16 @@ use crate::rules::idempotency::RETENTION_MS;
 use crate::state::Machine;
 use crate::tables::indexes::open_key;
 use crate::tables::queue_settings::KEY_MAX;
-use crate::tables::record_index::{fingerprint_hash, short_hash, split_name};
-use crate::tables::schema::{DoneRecord, IdempotencyRecord, ObjectKey, RecordState, WorkKey};
+use crate::tables::record_index::{short_hash, split_name};
+use crate::tables::schema::{
+    DoneRecord, IdempotencyRecord, NameHash, ObjectKey, RecordState, WorkKey,
+};
 use crate::types::*;
 
 pub(super) const KEY_RETENTION_DEFAULT_MS: u64 = 7 * 86_400_000;
-const MARK: char = '\x01';
+pub(super) const MARK: char = '\x01';
+/// The fingerprint of a key that an operator has marked or repaired. It matches every payload.
+pub(super) const ANY_CONTENT: NameHash = [0; 16];
 
 /// How keyed work has ended.
 #[derive(Clone, Copy)]
@@ -148,7 +152,10 @@ impl WorkKey {
         effect_key_of_work(machine, namespace, self.name.as_bytes())
     }
 
-    fn check_quantity<T>(&self, found: Option<FirstUse<T>>) -> Result<Option<T>, RuleError> {
+    pub(super) fn check_quantity<T>(
+        &self,
+        found: Option<FirstUse<T>>,
+    ) -> Result<Option<T>, RuleError> {
         if found.as_ref().is_none_or(|found| found.has_same_content) {
             return Ok(found.map(|found| found.work));
         }
@@ -185,7 +192,8 @@ impl Machine {
     ) -> Option<FirstUse<&ObjectKey>> {
         let work = self.objects.indexes.open_keys.get(&key.record_key(namespace))?;
         let first = self.objects.any(work).and_then(open_key);
-        let has_same_content = first.is_none_or(|first| first.fingerprint == key.fingerprint);
+        let has_same_content =
+            first.is_none_or(|first| [key.fingerprint, ANY_CONTENT].contains(&first.fingerprint));
         Some(FirstUse { work, has_same_content })
     }
 
@@ -215,39 +223,38 @@ impl Machine {
 }
 
 impl Commit<'_> {
-    /// Like [`Self::ended_use`], for a reservation. Refuses another quantity.
+    /// Like [`Self::ended_use`], for a sale that began at `since` or later. Refuses another
+    /// quantity.
     pub(super) fn ended_work(
         &self,
         namespace: NamespaceId,
         key: &WorkKey,
         since: Revision,
     ) -> Result<Option<(WorkEnd, LogTime)>, RuleError> {
-        key.check_quantity(self.ended_use(namespace, key, since)?)
+        let counts =
+            |record: &IdempotencyRecord| record.attempt >= since && !self.m.is_lost_sale(record);
+        key.check_quantity(self.ended_use(namespace, key, counts)?)
     }
 
-    /// How and when the key's work has ended, unless it began before `since`.
+    /// How and when the key's work has ended, if its record `counts`.
     pub(super) fn ended_use(
         &self,
         namespace: NamespaceId,
         key: &WorkKey,
-        since: Revision,
+        counts: impl Fn(&IdempotencyRecord) -> bool,
     ) -> Result<Option<FirstUse<(WorkEnd, LogTime)>>, RuleError> {
         // A tick leaves no record, so schedules never need the record store.
         let record =
             if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
         let record = record
             .as_deref()
-            .filter(|record| record.attempt >= since && record.state_at(self.m.stamp).is_some());
+            .filter(|record| counts(record) && record.state_at(self.m.stamp).is_some());
         let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else {
             return Ok(None);
         };
 
-        let expected: &[u8] = if record.archived().is_some() {
-            &fingerprint_hash(&key.fingerprint)
-        } else {
-            &key.fingerprint
-        };
-        let has_same_content = record.fingerprint().is_some_and(|stored| stored.digest == expected);
+        let has_same_content =
+            record.has_digest(&key.fingerprint) || record.has_digest(&ANY_CONTENT);
         let index = done.stored_result().status;
         let end = WorkEnd { revision: record.attempt, index, state: record.number };
         Ok(Some(FirstUse { work: (end, done.at), has_same_content }))
@@ -263,6 +270,7 @@ impl Commit<'_> {
         key: &WorkKey,
         end: WorkEnd,
         extra_ms: u64,
+        algorithm: String,
     ) {
         let record_key = key.record_key(namespace);
         let now = self.m.stamp;
@@ -273,8 +281,7 @@ impl Commit<'_> {
 
         // `end` is packed into fields that stay in memory when the record is archived: the attempt,
         // its number and the status. So a repeat never has to read a record file.
-        let fingerprint =
-            v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
+        let fingerprint = v1::Fingerprint { algorithm, digest: key.fingerprint.to_vec().into() };
         let result = v1::IdempotencyResult { status: end.index, ..Default::default() }
             .encode_to_vec()
             .into();

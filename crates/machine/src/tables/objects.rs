@@ -21,7 +21,7 @@ use crate::entry::record::{Meta, Record};
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::indexes::Indexes;
 use crate::tables::schema::{
-    DropRank, INDEXED_BYTES, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored,
+    DropRank, INDEXED_BYTES, Job, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored,
     Tracked, is_signal,
 };
 use crate::tables::snapmap::SnapMap;
@@ -55,9 +55,9 @@ pub(crate) fn record(key: &ObjectKey, object: Option<&Object>, at: Revision, ind
 #[derive(Default)]
 pub(crate) struct Objects {
     pub(crate) table: SnapMap<ObjectKey, Object>,
-    deadlines: Set<(LogTime, ObjectKey)>,
-    ages: Set<(Age, ObjectKey)>,
-    times: Set<(WallTime, ObjectKey)>,
+    /// The timers of jobs are apart, because they stop while new work is held back.
+    pub(crate) job_timers: Timers,
+    pub(crate) other_timers: Timers,
     by_session: Set<(SessionId, ObjectKey)>,
     session_counts: CountBy<SessionId>,
     droppable: Set<((NamespaceId, DropRank, LogTime), ObjectKey)>,
@@ -65,6 +65,49 @@ pub(crate) struct Objects {
     pub(crate) bytes: ByNamespace,
     /// The same bytes as in `bytes`, by the letter of the kind.
     kind_bytes: KindBytes,
+}
+
+/// The objects that have a deadline, on each of the three clocks.
+#[derive(Default)]
+pub(crate) struct Timers {
+    deadlines: Set<(LogTime, ObjectKey)>,
+    ages: Set<(Age, ObjectKey)>,
+    times: Set<(WallTime, ObjectKey)>,
+}
+
+/// Several [`Timers`], read as one.
+#[derive(Clone, Copy)]
+pub(crate) struct RunningTimers<'a>(pub(crate) [Option<&'a Timers>; 2]);
+
+impl<'a> RunningTimers<'a> {
+    fn first<T: Ord>(
+        self,
+        clock: fn(&Timers) -> &Set<(T, ObjectKey)>,
+    ) -> Option<&'a (T, ObjectKey)> {
+        self.0.into_iter().flatten().filter_map(|timers| clock(timers).first()).min()
+    }
+
+    pub(crate) fn next_deadline(self) -> Option<LogTime> {
+        self.first(|timers| &timers.deadlines).map(|(deadline, _)| *deadline)
+    }
+
+    pub(crate) fn next_age(self) -> Option<Age> {
+        self.first(|timers| &timers.ages).map(|(age, _)| *age)
+    }
+
+    pub(crate) fn next_time(self) -> Option<WallTime> {
+        self.first(|timers| &timers.times).map(|(time, _)| *time)
+    }
+
+    /// The first object whose deadline has passed.
+    pub(crate) fn first_due(self, now: LogTime, age: Age, wall: WallTime) -> Option<ObjectKey> {
+        fn due<T: Ord>(first: Option<&(T, ObjectKey)>, now: T) -> Option<ObjectKey> {
+            first.filter(|(at, _)| *at <= now).map(|(_, key)| key.clone())
+        }
+        due(self.first(|timers| &timers.deadlines), now)
+            .or_else(|| due(self.first(|timers| &timers.ages), age))
+            .or_else(|| due(self.first(|timers| &timers.times), wall))
+    }
 }
 
 struct KindBytes([u64; 128]);
@@ -91,6 +134,7 @@ impl Objects {
     /// Puts, replaces or removes an object. Returns the old one; putting it back undoes the change.
     pub(crate) fn set(&mut self, key: &ObjectKey, new: Option<Object>) -> Option<Object> {
         let namespace = key.namespace();
+        let is_job = key.kind() == Job::KIND;
         let drop_order = |object: &Object| {
             object.tracked().droppable().map(|(rank, since)| (namespace, rank, since))
         };
@@ -100,9 +144,10 @@ impl Objects {
             // Reuse the table's copy of the key, so that the indexes share its allocation.
             let key = || self.table.key(key).unwrap_or(key).clone();
             let tracked = new.tracked();
-            self.deadlines.extend(tracked.deadline().map(|deadline| (deadline, key())));
-            self.ages.extend(tracked.due_age().map(|age| (age, key())));
-            self.times.extend(tracked.due_time().map(|time| (time, key())));
+            let timers = if is_job { &mut self.job_timers } else { &mut self.other_timers };
+            timers.deadlines.extend(tracked.deadline().map(|deadline| (deadline, key())));
+            timers.ages.extend(tracked.due_age().map(|age| (age, key())));
+            timers.times.extend(tracked.due_time().map(|time| (time, key())));
             self.droppable.extend(drop_order(new).map(|order| (order, key())));
         }
 
@@ -114,9 +159,15 @@ impl Objects {
             let new = new.as_ref();
             let before = old.tracked();
             let after = new.map(Object::tracked);
-            forget(&mut self.deadlines, key, before.deadline(), after.and_then(Tracked::deadline));
-            forget(&mut self.ages, key, before.due_age(), after.and_then(Tracked::due_age));
-            forget(&mut self.times, key, before.due_time(), after.and_then(Tracked::due_time));
+            let timers = if is_job { &mut self.job_timers } else { &mut self.other_timers };
+            forget(
+                &mut timers.deadlines,
+                key,
+                before.deadline(),
+                after.and_then(Tracked::deadline),
+            );
+            forget(&mut timers.ages, key, before.due_age(), after.and_then(Tracked::due_age));
+            forget(&mut timers.times, key, before.due_time(), after.and_then(Tracked::due_time));
             forget(&mut self.droppable, key, drop_order(old), new.and_then(drop_order));
         }
 
@@ -198,28 +249,6 @@ impl Objects {
     /// The number of objects that count towards a session's limit.
     pub(crate) fn session_count(&self, session: SessionId) -> u64 {
         self.session_counts.get(&session)
-    }
-
-    pub(crate) fn next_deadline(&self) -> Option<LogTime> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
-    }
-
-    pub(crate) fn next_age(&self) -> Option<Age> {
-        self.ages.first().map(|(age, _)| *age)
-    }
-
-    pub(crate) fn next_time(&self) -> Option<WallTime> {
-        self.times.first().map(|(time, _)| *time)
-    }
-
-    /// The first object whose deadline has passed.
-    pub(crate) fn first_due(&self, now: LogTime, age: Age, wall: WallTime) -> Option<ObjectKey> {
-        fn first<T: Copy + Ord>(times: &Set<(T, ObjectKey)>, now: T) -> Option<ObjectKey> {
-            times.first().filter(|(at, _)| *at <= now).map(|(_, key)| key.clone())
-        }
-        first(&self.deadlines, now)
-            .or_else(|| first(&self.ages, age))
-            .or_else(|| first(&self.times, wall))
     }
 
     /// Lists the objects of one kind whose names begin with `prefix`, in name order, starting at

@@ -11,7 +11,8 @@ use crate::entry::codec;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{
     AttemptPhase, Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile,
-    RecordSlot, RecordState, RowChange, SlotHashes, StoreState, Stored as _, StoredSum, is_step,
+    RecordSlot, RecordState, RowChange, SlotHashes, StoreState, Stored as _, StoredSum,
+    stays_in_memory,
 };
 use crate::tables::slot_index::{SlotEntry, SlotIndex};
 use crate::tables::visits::{Map, Set};
@@ -259,8 +260,7 @@ impl RecordIndex {
             let RecordState::Done(done) = &record.state else { return None };
             // A correction needs the generation for its effect key, and a slot does not have it.
             let must_stay = record.generation != Revision(0) && done.stored_result().replaceable;
-            // A step is deleted with its job, which would cost a copy of its file's index.
-            let must_stay = must_stay || is_step(key);
+            let must_stay = must_stay || stays_in_memory(key);
             let group = (key.namespace(), RetentionClass::of(record));
             (!must_stay).then(|| ((group, done.at, key.clone()), file_bytes(key, record)))
         };

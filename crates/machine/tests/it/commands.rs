@@ -458,7 +458,7 @@ fn since_version_2(walk: &mut Walk) {
 
 fn since_version_3(walk: &mut Walk) {
     if walk.version < 3 {
-        walk.missing.retain(|name| !["JobPatch", "JobRetire"].contains(&&**name));
+        walk.missing.retain(|name| !["JobPatch", "JobRetire", "BackupMarkDone"].contains(&&**name));
         return;
     }
     let settings = m!(QueueSettings, tenant_rate_limit: 1u64);
@@ -470,6 +470,8 @@ fn since_version_3(walk: &mut Walk) {
     let token = walk.token();
     walk.run(m!(JobPatchRequest, id: &id, token: token, name: "survey"));
     walk.run(m!(JobRetireRequest, id: &id, token: token, names: ["paid".to_owned()]));
+
+    walk.run(m!(BackupMarkDoneRequest, service: "shop", keys: ["lost".to_owned()]));
 }
 
 fn counters_and_pools(walk: &mut Walk) {

@@ -176,11 +176,11 @@ fn replay(machine: &mut Machine, words: &[&str]) -> String {
     )
 }
 
-/// Does what `tenure restore --replace` does to a state.
+/// Does what `tenure restore --replace` does to a state, in the release of that state's version.
 pub(crate) fn restore_with_hold(machine: &mut Machine, revision: Revision) {
+    machine.set_supported_version(machine.cluster_version().max(2));
     machine.keep_held_locks_back();
-    machine.restore(revision, None).unwrap();
-    machine.await_resume();
+    machine.restore_and_hold(revision, None).unwrap();
     *machine = load(&blocks_of(machine));
 }
 

@@ -336,13 +336,12 @@ fn a_user_who_may_only_read_backups_cannot_report() {
 }
 
 /// The state after `tenure restore --replace`.
-fn restored(log: &mut Log, awaits_resume: bool) -> Log {
+pub(crate) fn restored(log: &mut Log, awaits_resume: bool) -> Log {
     let mut restored = log.fork();
     restored.machine.keep_held_locks_back();
-    restored.machine.restore(Revision(1 << 30), None).unwrap();
-    if awaits_resume {
-        restored.machine.await_resume();
-    }
+    let restore = if awaits_resume { Machine::restore_and_hold } else { Machine::restore };
+    let revision = Revision(restored.machine.restored_at().0 + (1 << 30));
+    restore(&mut restored.machine, revision, None).unwrap();
 
     let mut restored = restored.fork();
     restored.run(session(SessionId(1)));

@@ -23,6 +23,7 @@ mod job_progress;
 mod job_steps;
 mod job_waits;
 mod limits;
+mod lost_period;
 mod memory;
 mod missed_ticks;
 mod native;

@@ -2,7 +2,8 @@
 
 use tenure_machine::*;
 
-use crate::job_steps::call;
+use crate::holds::{restored, resume};
+use crate::job_steps::{call, receive};
 use crate::work::{Log, m};
 
 /// A schedule `s` whose ticks are the multiples of ten. The time of day is 10,000.
@@ -131,4 +132,35 @@ fn a_pause_misses_only_the_ticks_that_were_already_overdue() {
 
         assert_eq!(missed(&log), expected);
     }
+}
+
+#[test]
+fn a_tick_of_a_lost_period_is_only_listed_and_needs_force() {
+    let mut backup = scheduled(false);
+    tick(&mut backup, 9_000, 9_000);
+    let mut log = restored(&mut backup, true);
+    let Schedule { changed, last: seen, .. } = schedule(&log);
+    let missed = Some(TickRange { first: 9_010, last: 10_000, count: 100 });
+    let name = "s".into();
+    let lost = ScheduleTick { name, changed, seen, at: 10_000, next: 10_010, ..Default::default() };
+
+    let mut resumed = log.fork();
+    resume(&mut resumed);
+    resumed.run(Op::Tick(Box::new(ScheduleTick { run: true, ..lost.clone() })));
+    assert_eq!(schedule(&resumed).enqueued, 1);
+
+    log.run(Op::Tick(Box::new(ScheduleTick { missed, ..lost })));
+    assert!(schedule(&log).has_missed());
+    resume(&mut log);
+    receive(&mut log, "q");
+
+    let mut run = run_at(&log, 9_010);
+    assert!(call(&mut log, run.clone()).unwrap_err().contains("may-have-run"));
+    if let Op::Call(logged) = &mut run
+        && let Call::ScheduleRun(request) = &mut logged.call
+    {
+        request.force = true;
+    }
+    log.run(run);
+    assert_eq!(receive(&mut log, "q").len(), 1);
 }

@@ -870,6 +870,7 @@ fn access(world: &mut World) {
     world.call(FEW, v1::BackupAcceptLossRequest::default());
     world.call(FEW, m!(BackupForgetRequest, name: "b"));
     world.call(FEW, m!(RestoreConfigureRequest, voters: Some(1)));
+    world.call(FEW, m!(BackupMarkDoneRequest, service: "shop", keys: ["lost".to_owned()]));
 
     world.call(FEW, m!(RoleAddRequest, name: "new"));
     world.call(FEW, m!(UserAddRequest, name: "new", no_password: true));

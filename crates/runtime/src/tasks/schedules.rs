@@ -5,6 +5,7 @@
 //! - If several ticks are due at once, only the last one is proposed. It is skipped if the
 //!   schedule has a grace period, and that is over. The ticks that do not run are counted and
 //!   logged as missed.
+//! - The ticks of a restore's lost period are all missed, because they may have run.
 //! - A refused tick is tried again at growing intervals, and is logged and counted.
 //! - If a wrong clock has moved a schedule into the future, it continues by the right clock within
 //!   `CHECK_AHEAD_EVERY`: see [`Calendar::max_clock_skew_ms`].
@@ -18,7 +19,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure_cron::Calendar;
 use tenure_machine::{
-    DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome,
+    DueSchedule, Machine, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome,
     TickRange, Txn,
 };
 use tokio::time::Instant;
@@ -52,7 +53,7 @@ pub async fn run(context: Context) {
         context,
         backoff: HashMap::new(),
         check_ahead_at: Instant::now(),
-        cluster_version: 0,
+        cluster: ClusterFacts::default(),
     };
     while !runner.context.is_stopping() {
         let next = runner.propose_due().await;
@@ -64,7 +65,32 @@ struct ScheduleRunner {
     context: Context,
     backoff: HashMap<ScheduleKey, TickBackoff>,
     check_ahead_at: Instant,
-    cluster_version: u16,
+    cluster: ClusterFacts,
+}
+
+/// What the state says about all ticks.
+#[derive(Clone, Copy, Default)]
+struct ClusterFacts {
+    version: u16,
+    /// The end of the newest lost period.
+    lost_until: u64,
+    awaits_resume: bool,
+}
+
+impl ClusterFacts {
+    fn of(machine: &Machine) -> Self {
+        Self {
+            version: machine.cluster_version(),
+            lost_until: machine.lost_until().0,
+            awaits_resume: machine.awaits_resume(),
+        }
+    }
+
+    /// Until the resume, a restored cluster only lists the ticks of its lost period.
+    fn handles(self, schedule: &Schedule) -> bool {
+        let first = schedule.next.or(Some(schedule.started.0).filter(|started| *started > 0));
+        !self.awaits_resume || first.is_some_and(|first| first <= self.lost_until)
+    }
 }
 
 impl ScheduleRunner {
@@ -83,19 +109,19 @@ impl ScheduleRunner {
                 let now = view.member.wall().0;
                 let ahead =
                     if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
-                if !view.member.is_leader() || machine.holds_work() {
+                if !view.member.is_leader() || machine.may_be_rolled_back() {
                     return None;
                 }
                 let page = machine.due_schedules(now, after.as_ref(), PAGE);
-                Some((page, machine.next_schedule(now), ahead, now, machine.cluster_version()))
+                Some((page, machine.next_schedule(now), ahead, now, ClusterFacts::of(machine)))
             };
-            let Ok(Some((page, next_tick, ahead, now, cluster_version))) =
+            let Ok(Some((page, next_tick, ahead, now, cluster))) =
                 self.context.query(Consistency::Stale, query).await
             else {
                 self.backoff.clear();
                 return CHECK_EVERY;
             };
-            self.cluster_version = cluster_version;
+            self.cluster = cluster;
 
             // Bring back the schedules that are further ahead than clock skew can explain.
             if checks_ahead {
@@ -131,10 +157,13 @@ impl ScheduleRunner {
                 waiting.retry_at <= at || waiting.changed != due.schedule.changed
             })
         };
-        let ticks = page.into_iter().filter(is_ready).map(|due| async move {
-            let outcome = this.tick(&due, now).await;
-            (due, outcome)
-        });
+        let ticks = page
+            .into_iter()
+            .filter(|due| this.cluster.handles(&due.schedule) && is_ready(due))
+            .map(|due| async move {
+                let outcome = this.tick(&due, now).await;
+                (due, outcome)
+            });
         let ticks = join_all(ticks).await;
         for (due, outcome) in ticks {
             self.record_outcome(due, outcome);
@@ -144,8 +173,8 @@ impl ScheduleRunner {
     /// Proposes a tick. Returns the tick, `None` if it was not new, or the reason why it was
     /// refused.
     async fn tick(&self, due: &DueSchedule, now: u64) -> Result<Option<ScheduleTick>, String> {
-        let tick = tick_of(due, now)?;
-        let proposed = match self.cluster_version {
+        let tick = tick_of(due, now, self.cluster.lost_until)?;
+        let proposed = match self.cluster.version {
             ..2 => ScheduleTick { missed: None, recovers: false, ..tick.clone() },
             _ => tick.clone(),
         };
@@ -228,7 +257,7 @@ impl ScheduleRunner {
 
 /// The tick to propose for a due schedule, or an error if this member cannot evaluate the
 /// schedule's calendar.
-fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
+fn tick_of(due: &DueSchedule, now: u64, lost_until: u64) -> Result<ScheduleTick, String> {
     let Schedule { plan, changed, last, next, started, .. } = &due.schedule;
     let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;
     let (at, run) = match next {
@@ -237,6 +266,9 @@ fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
         _ if is_ahead(&calendar, *last, now) => (now, false),
         None if started.0 == 0 => (now.max(*last), false),
         None => (started.0.min(now).max(*last), false),
+        Some(next) if *next <= lost_until => {
+            (calendar.last_until(*next, lost_until.min(now)), false)
+        }
         Some(next) => {
             let at = calendar.last_until(*next, now);
             (at, plan.grace_ms == 0 || now.saturating_sub(at) <= plan.grace_ms)
@@ -287,7 +319,7 @@ mod tests {
     #[test]
     fn only_the_last_tick_runs_and_only_within_its_grace() {
         let check = |due: &DueSchedule, now: u64, expected: (u64, bool, u64)| {
-            let tick = tick_of(due, now).unwrap();
+            let tick = tick_of(due, now, 0).unwrap();
             assert_eq!((tick.at, tick.run, tick.next), expected, "{due:?} at {now}");
         };
         // A new schedule counts from now. A schedule that is a little ahead counts from its last
@@ -310,7 +342,7 @@ mod tests {
         check(&daily, 86_460_001, (86_400_000, false, 172_800_000));
         let once = due("@daily", 0, 0, Some(86_400_000));
         check(&once, 300_000_000, (259_200_000, true, 345_600_000));
-        assert!(tick_of(&due("nonsense", 60_000, 0, None), 0).is_err());
+        assert!(tick_of(&due("nonsense", 60_000, 0, None), 0, 0).is_err());
     }
 
     #[test]
@@ -318,7 +350,7 @@ mod tests {
         let mut new = due("* * * * *", 0, 0, None);
         new.schedule.started = tenure_machine::WallTime(1_000);
 
-        let tick = tick_of(&new, 900_000).unwrap();
+        let tick = tick_of(&new, 900_000, 0).unwrap();
 
         assert_eq!((tick.at, tick.run, tick.next), (1_000, false, 60_000));
     }
@@ -326,7 +358,7 @@ mod tests {
     #[test]
     fn due_ticks_that_do_not_run_are_missed() {
         let missed = |calendar, grace_ms, now| {
-            let tick = tick_of(&due(calendar, grace_ms, 0, Some(60_000)), now).unwrap();
+            let tick = tick_of(&due(calendar, grace_ms, 0, Some(60_000)), now, 0).unwrap();
             tick.missed.map(|ticks| (ticks.first, ticks.last, ticks.count, tick.recovers))
         };
 

@@ -1764,6 +1764,11 @@ pub struct EnqueueRequest {
     /// Default: no limit.
     #[prost(uint64, tag = "3")]
     pub backlog_max: u64,
+    /// For an operator after a restore: these jobs were lost, and may have begun. Each of their steps
+    /// then has an unknown outcome, and their keys match any payload. It works while new work is held
+    /// back, and needs the permission `manage` for the queue.
+    #[prost(bool, tag = "4")]
+    pub repair: bool,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
     /// little of the reserve, so that its queue can drain. Any other id is ignored.
     #[prost(string, tag = "17")]
@@ -6366,7 +6371,8 @@ pub struct ScheduleRunRequest {
     /// future. Only the test server accepts any future time. It cannot be part of a transaction.
     #[prost(uint64, optional, tag = "2")]
     pub at_unix_ms: ::core::option::Option<u64>,
-    /// Also run a past tick that is not listed as missed. Its job may have run before.
+    /// Also run a past tick that is not listed as missed, or is from before a restore. Its job may
+    /// have run before.
     #[prost(bool, tag = "3")]
     pub force: bool,
     #[prost(string, tag = "14")]
@@ -6418,6 +6424,10 @@ pub struct MissedTicks {
     /// The time zone of that calendar. Empty means UTC.
     #[prost(string, tag = "5")]
     pub time_zone: ::prost::alloc::string::String,
+    /// The ticks are from before a restore, which has lost whether they have run. Running one needs
+    /// `force`.
+    #[prost(bool, tag = "6")]
+    pub may_have_run: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Schedule {
@@ -7743,6 +7753,9 @@ pub struct RestoreConfigureRequest {
     /// backups have reported stay open.
     #[prost(bool, tag = "4")]
     pub resume: bool,
+    /// Resume a clone although it has unfinished jobs or unknown outcomes, whose work then runs again.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
@@ -7756,6 +7769,55 @@ pub struct RestoreConfigureReply {
     /// This call has ended the hold after a restore.
     #[prost(bool, tag = "3")]
     pub resumed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupMarkDoneRequest {
+    /// Required. The idempotency keys of the work: 1 to 100.
+    #[prost(string, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keys are those of idempotency records in this scope. Default: the empty scope, unless
+    /// `service` or `queue` is set.
+    #[prost(string, tag = "2")]
+    pub scope: ::prost::alloc::string::String,
+    /// The keys are those of requests to this middleware or gate, whatever their caller and path. This
+    /// is the name with which its scopes begin.
+    #[prost(string, tag = "3")]
+    pub service: ::prost::alloc::string::String,
+    /// The keys are those of jobs in this queue. An unfinished job becomes done.
+    #[prost(string, tag = "4")]
+    pub queue: ::prost::alloc::string::String,
+    /// With `queue`: `keys` has the ids of jobs.
+    #[prost(bool, tag = "5")]
+    pub by_id: bool,
+    /// With `queue`: the jobs have only got further. They continue, and each step that they reach for
+    /// the first time has an unknown outcome.
+    #[prost(bool, tag = "6")]
+    pub partly: bool,
+    /// How long a key that the cluster does not know stays used: a minute to 100 years. Default: 7
+    /// days for a job, and otherwise 30 days.
+    #[prost(uint64, optional, tag = "7")]
+    pub retention_ms: ::core::option::Option<u64>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupMarkDoneReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// How many of the keys had unfinished work.
+    #[prost(uint32, tag = "2")]
+    pub unfinished: u32,
+    /// How many were unknown to the cluster, and are now used.
+    #[prost(uint32, tag = "3")]
+    pub added: u32,
+    /// How many had already ended, and stay as they are.
+    #[prost(uint32, tag = "4")]
+    pub ended: u32,
+    /// With `by_id` or `partly`: those of `keys` that have no job, and so were not marked.
+    #[prost(string, repeated, tag = "5")]
+    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Why a backup has entries that the cluster lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -7816,6 +7878,10 @@ method!(
     RestoreConfigureRequest, "/tenure.v1.Backups/ConfigureRestore", RestoreConfigureReply
 );
 reply!(RestoreConfigureReply, "tenure.v1", "RestoreConfigureReply", header);
+method!(
+    BackupMarkDoneRequest, "/tenure.v1.Backups/MarkDone", BackupMarkDoneReply, namespace
+);
+reply!(BackupMarkDoneReply, "tenure.v1", "BackupMarkDoneReply", header);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusGetRequest {
     /// Respond only when this member has applied everything that was committed before the call. This

@@ -1,6 +1,7 @@
 //! `tenure backup`: runs, lists and verifies continuous backups, and reads one for `tenure
 //! restore`. `snapshot.rs` has the commands for single files.
 
+pub(crate) mod marks;
 pub(crate) mod owner;
 pub(crate) mod restore;
 pub(crate) mod snapshot;
@@ -98,7 +99,17 @@ pub(crate) enum BackupCommand {
     ///
     /// This ends the alarm RESTORED, and starts the settle period. It gives up no writes that a
     /// backup has.
-    Resume,
+    Resume {
+        /// Resume a clone although its unfinished jobs and unknown outcomes will run again
+        #[arg(long)]
+        force: bool,
+    },
+    /// Name work that was done in the period that a restore has lost, so that it does not run again
+    ///
+    /// Do this before `tenure backup resume`, so that no retry comes first. A marked key matches
+    /// any payload or request, and has no result. Repeating the command is harmless.
+    #[command(after_help = marks::EXAMPLES)]
+    MarkDone(marks::MarkArgs),
     /// Show or set how much longer a restored cluster has `settle` asked before new work
     ///
     /// The backup may lack work that has run. For a day after `resume`, clients and gates with a
@@ -239,7 +250,8 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
             show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
         }
         BackupCommand::AcceptLoss => accept_loss(common).await,
-        BackupCommand::Resume => resume(common).await,
+        BackupCommand::Resume { force } => resume(common, force).await,
+        BackupCommand::MarkDone(args) => marks::run(&common.client()?, args).await,
         BackupCommand::SettlePeriod { remaining } => run_settle_period(common, remaining).await,
         BackupCommand::File(command) => snapshot::run(common, command).await,
     }
@@ -262,13 +274,14 @@ async fn accept_loss(common: &CommonArgs) -> CommandResult {
         }
         if reply.was_rollback {
             out!("tokens and sequences have jumped ahead, and all sessions and watches have ended");
+            out!("native locks wait for their holders of the lost period");
             out!("if the cluster has a record store, now run `tenure store claim`");
         }
     })
 }
 
-async fn resume(common: &CommonArgs) -> CommandResult {
-    let request = v1::RestoreConfigureRequest { resume: true, ..Default::default() };
+async fn resume(common: &CommonArgs, force: bool) -> CommandResult {
+    let request = v1::RestoreConfigureRequest { resume: true, force, ..Default::default() };
     let reply = common.client()?.change(request).await?;
 
     show::<v1::RestoreConfigureReply>(reply.resumed, || {

@@ -10,7 +10,10 @@ use serde_json::{Value, json};
 use tenure_backup::chain::Until;
 use tenure_certs::RevocationList;
 use tenure_machine::consul::{CatalogService, MEMBERS_SERVICE};
-use tenure_machine::{Machine, MemberRole, NamedObject, RESTORED_LOCK_WAIT_MS, RestoreChecklist};
+use tenure_machine::{
+    Feature, Machine, MemberRole, NamedObject, RESTORED_LOCK_WAIT_MS, RestoreChecklist,
+    UncomparedLoss,
+};
 use tenure_migrate::import;
 use tenure_runtime::backup::{self, RecordSource, RestoreConfig, RestoreError, RestoredMember};
 
@@ -63,7 +66,8 @@ pub(crate) struct RestoreArgs {
     /// the old cluster, as in a planned move
     #[arg(long, conflicts_with = "clone")]
     no_hold: bool,
-    /// Make a copy beside the old cluster, with its own id and its own issuer of tokens
+    /// Make a copy beside the old cluster, with its own id and its own issuer of tokens. It begins
+    /// no work until `tenure backup resume`
     #[arg(long)]
     clone: bool,
     /// Accept writes once this many voters have started, unless --cluster lists them; 1 lets the
@@ -232,12 +236,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         clone: args.clone,
         revision: args.revision,
         voters: 1,
-        awaits_resume: args.replace && !args.no_hold,
+        awaits_resume: !args.no_hold,
         revocation_list: Vec::new(),
     };
     let (machine, records) = read_source(&args, &mut config).await?;
-    let earlier_loss = machine.awaits_resume().then(|| format_timestamp(machine.backup_wall().0));
-    let is_rolled_back = machine.is_rolled_back();
+    let UncomparedLoss { from, has_rollback: is_rolled_back } = machine.uncompared_loss();
+    let earlier_loss = from.map(|from| format_timestamp(from.0));
     if args.no_hold && (earlier_loss.is_some() || is_rolled_back) {
         let reason = "this backup is of a cluster that had lost writes, and held new work back";
         return Err(Failure::usage(reason).hint("restore it without --no-hold, and then compare"));
@@ -250,7 +254,7 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     let stored = stored_records(&machine);
     let jobs = jobs(&machine);
     let checklist = machine.restore_checklist();
-    let raises_version = config.awaits_resume && !machine.has(tenure_machine::Feature::RestoreHold);
+    let raises_version = config.awaits_resume && !machine.has(Feature::LostPeriods);
     // A clone must not be given the addresses of the original.
     let old_voters =
         machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);
@@ -293,12 +297,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
             out!("the certificates that were revoked stay revoked");
         }
         if raises_version {
-            out!("the cluster version is now 2, so all members need release 0.2.0 or later");
+            out!("the cluster version is now 3, so all members need release 0.3.0 or later");
         }
 
         print_losses(&args, &restored);
         if let Some(time) = &earlier_loss {
-            out!("also lost: the changes after {time}, by an earlier restore that was not resumed");
+            out!("also lost: the changes after {time}, by earlier restores that were not resumed");
         }
         if is_rolled_back {
             out!(
@@ -319,7 +323,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
             args.member.print_restored_steps(config.voters, &old_voters);
             print_secret_steps(&args);
         }
-        if config.awaits_resume {
+        if args.clone {
+            out!("the clone can be read, and begins no work until you run `tenure backup resume`");
+        } else if config.awaits_resume {
             out!(
                 "NEW WORK WAITS, and so do changes of counters. When the members run and you have \
                  compared, run `tenure backup resume`"
@@ -335,9 +341,18 @@ fn print_checklist(checklist: &RestoreChecklist, awaits_resume: bool) {
     out!("compare these with your own records of that period:");
     out!("  jobs: finished ones are delivered again, and new ones are gone");
     if awaits_resume {
-        out!("    before you resume, remove each finished one with `tenure job delete ID --force`");
+        out!("    name the finished ones with `tenure backup mark-done --queue QUEUE KEY...`");
+        out!("    add --partly for those that have only got further");
+        out!("    add a lost one that may have begun with `tenure queue put --repair`");
+        out!("  schedules: their ticks are listed as missed, and do not run by themselves");
     }
     out!("  keys: requests with an idempotency key run again, and keys have their old values");
+    if awaits_resume {
+        out!(
+            "    name the finished ones with `tenure backup mark-done --scope SCOPE KEY...`, or \
+             with --service for requests"
+        );
+    }
     if !pools.is_empty() {
         out!("  pools: {}", names(pools));
         out!(
@@ -490,10 +505,7 @@ fn print_losses(args: &RestoreArgs, restored: &RestoredMember) {
 
     if args.replace {
         out!("lost: every change after {lost_from}, until now ({lost_until})");
-        out!(
-            "work from that period can run again: jobs, scheduled ticks, and requests with an \
-             idempotency key"
-        );
+        out!("work from that period can run again: jobs, and requests with an idempotency key");
         out!(
             "for their first day, clients and gates ask `settle` first. Without one, check providers \
              without keys for that period"

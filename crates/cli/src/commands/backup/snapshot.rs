@@ -188,14 +188,24 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
     }
 }
 
-/// Fails if `file` is a backup of another cluster than the one in `written`.
+/// Fails unless `file` is missing, is empty, or is a backup of the cluster in `written`.
 fn check_same_cluster(file: &Path, written: &Path) -> Result<(), Failure> {
-    let Some(old) = cluster_of(file)? else { return Ok(()) };
-    if cluster_of(written)? == Some(old) {
+    if !file.metadata().is_ok_and(|it| it.is_file() && it.len() > 0) {
         return Ok(());
     }
 
     let name = quoted(&file.display().to_string());
+    let Some(old) = cluster_of(file) else {
+        let reason = format!("{name} was not replaced, because its cluster cannot be told");
+        return Err(Failure::new(exit::CONFLICT, reason).hint(
+            "it may be a compressed, encrypted or damaged backup, and the only copy of its data: \
+             choose another file, or move it away",
+        ));
+    };
+    if cluster_of(written) == Some(old) {
+        return Ok(());
+    }
+
     let reason =
         format!("{name} is the backup of another cluster, {old:016x}, and was not replaced");
     Err(Failure::new(exit::CONFLICT, reason).hint(format!(
@@ -204,27 +214,9 @@ fn check_same_cluster(file: &Path, written: &Path) -> Result<(), Failure> {
     )))
 }
 
-/// The cluster that has written a backup, in either format. `None` for a missing or any other file.
-fn cluster_of(file: &Path) -> Result<Option<u64>, Failure> {
-    if !file.is_file() {
-        return Ok(None);
-    }
-    match backup::cluster_of(file) {
-        Ok(cluster) => Ok(Some(cluster)),
-        Err(BackupError::Damaged { .. }) if !begins_like_a_backup(file) => {
-            Ok(import::cluster_of(file))
-        }
-        Err(error) => Err(backup_failure(&error)
-            .hint("it may be the backup of another cluster: choose another file, or move it away")),
-    }
-}
-
-/// A backup with a damaged header may still be the only copy of its data.
-fn begins_like_a_backup(file: &Path) -> bool {
-    let mut start = [0; 8];
-    let read =
-        std::fs::File::open(file).and_then(|mut it| std::io::Read::read_exact(&mut it, &mut start));
-    read.is_ok() && start == backup::Backup::MAGIC
+/// The cluster that has written a backup, in either format. `None` for any other file.
+fn cluster_of(file: &Path) -> Option<u64> {
+    backup::cluster_of(file).ok().or_else(|| import::cluster_of(file))
 }
 
 /// A backup of a disputed state is still saved, because an operator may want to inspect each.

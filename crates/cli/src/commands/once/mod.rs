@@ -131,6 +131,10 @@ pub(crate) struct OnceArgs {
     /// Run nothing, and mark the key as done, so that its command never runs
     #[arg(long)]
     mark_done: bool,
+    /// With --mark-done: the work was done in the period that a restore has lost. This works while
+    /// new work waits, and is the same as `tenure backup mark-done`
+    #[arg(long, requires = "mark_done")]
+    repair: bool,
     /// The command and its arguments, including all flags after it. Without a command, the record
     /// of the key is shown
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]

@@ -14,6 +14,7 @@ use tenure_wire::tenure::v1;
 
 use super::OnceArgs;
 use super::output::{age_ms, reconcile_hint, report_repeat, show_record};
+use crate::commands::backup::marks::{self, MarkArgs};
 use crate::common::{BuilderExt as _, default_holder_name, locked, print_value};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit, print_failure};
@@ -146,6 +147,13 @@ pub(super) async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     let scope = &*args.scope.scope;
     check_once_key(key)?;
     let client = common.client()?;
+    if args.repair {
+        let retention = args.retention.or(Some(FOREVER));
+        let (keys, scope) = (vec![key.to_owned()], Some(scope.to_owned()));
+        return marks::run(&client, MarkArgs { keys, scope, retention, ..Default::default() })
+            .await;
+    }
+
     let records = client
         .idempotent(scope)
         .attempt_ttl(args.ttl)

@@ -159,6 +159,10 @@ pub(crate) struct EnqueueArgs {
     /// With either key: fail if there is such a job (exit code 10)
     #[arg(long, requires = "keys")]
     unique: bool,
+    /// After a restore: the job was lost, and may have begun, so each of its steps has an unknown
+    /// outcome. This works while new work waits
+    #[arg(long, conflicts_with_all = ["lines", "merge_key"])]
+    repair: bool,
     /// Ready at this time, such as 2026-12-24T09:00+01:00
     #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = parse_timestamp)]
     at: Option<Timestamp>,
@@ -187,7 +191,7 @@ pub(super) struct JobArgs {
     /// How long a delivery lasts without a heartbeat [default: the setting of the queue]
     #[arg(long, value_name = "DURATION", value_parser = lease_ms)]
     pub(super) visibility: Option<u64>,
-    /// Begin no attempt after this time, unless the job has begun a step or a wait
+    /// Begin no attempt after this time, unless a step is done or may be, or a wait has begun
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     pub(super) ttl: Option<u64>,
     /// More data for its worker; repeatable
@@ -589,8 +593,13 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
     }
 
     let parent_job = std::env::var("TENURE_JOB").unwrap_or_default();
-    let request =
-        v1::EnqueueRequest { queue: args.queue, jobs: vec![job], parent_job, ..Default::default() };
+    let request = v1::EnqueueRequest {
+        queue: args.queue,
+        jobs: vec![job],
+        parent_job,
+        repair: args.repair,
+        ..Default::default()
+    };
     let job = client.change(request).await?.jobs.pop().unwrap_or_default();
 
     if ["dead", "cancelled"].contains(&job.state()) {

@@ -31,6 +31,11 @@ pub(crate) struct ServeCommand {
     /// Stop when standard input is closed, so that the server ends with the program that started it
     #[arg(long)]
     pub(super) stop_on_eof: bool,
+    /// Start empty, although the cluster with this id has had its data at the same path
+    ///
+    /// Work that this cluster has finished can run again. The refusal names the id.
+    #[arg(long, value_name = "ID", conflicts_with = "dev")]
+    pub(super) forget_cluster: Option<String>,
     #[command(flatten)]
     pub(super) settings: ServeArgs,
 }
@@ -480,6 +485,10 @@ pub(crate) fn merge_config_file(
         wrong(format!("TOML parse error at line {line}: {}", e.message()))
     })?;
 
+    if !is_given(serve, "data_dir") {
+        check_data_is_found(path, &text, &table)?;
+    }
+
     // Turn each setting into a flag, so that clap checks its value.
     let mut all = all.to_vec();
     let known = ServeArgs::augment_args(clap::Command::new("serve"));
@@ -509,6 +518,30 @@ pub(crate) fn merge_config_file(
         all.push(word.into());
     }
     Ok(Some(all))
+}
+
+/// Refuses a settings file with which the server may start empty, beside its real data.
+fn check_data_is_found(path: &Path, text: &str, table: &toml::Table) -> Result<(), Failure> {
+    let file = std::path::absolute(path)?;
+    let file = file.display();
+    if text.trim().is_empty() {
+        let reason = format!("{file} is blank, so the server might not find its data");
+        return Err(Failure::usage(reason).hint("restore its settings, or leave out --config"));
+    }
+
+    let directory = table.get("data-dir").or(table.get("data_dir")).and_then(toml::Value::as_str);
+    let relative =
+        directory.filter(|it| !it.is_empty()).map(Path::new).filter(|it| it.is_relative());
+    let Some(directory) = relative.filter(|directory| !data_dir::has_data(directory)) else {
+        return Ok(());
+    };
+    refuse_unexpanded(directory)?;
+
+    let reason = format!(
+        "{file}: `data-dir` depends on the working directory, and {} has no data",
+        std::path::absolute(directory)?.display()
+    );
+    Err(Failure::usage(reason).hint("write the absolute path of your data, or of a new directory"))
 }
 
 /// Whether a flag or an environment variable sets the argument `id`.

@@ -8,6 +8,7 @@
 mod flags;
 mod hints;
 mod log_filter;
+mod served_paths;
 mod temp_data;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -29,6 +30,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use self::hints::named_start_failure;
+use self::served_paths::ServedPath;
 use self::temp_data::TempData;
 use crate::common::quoted;
 use crate::connection;
@@ -78,7 +80,26 @@ pub(crate) fn run(command: ServeCommand) -> CommandResult {
             stop_member("standard input was closed");
         })?;
     }
-    if command.dev { run_dev(&args) } else { run_prepared(config(args.clone())?, &args) }
+    if command.dev {
+        return run_dev(&args);
+    }
+
+    let config = config(args.clone())?;
+    let served = ServedPath::of(&config.data_dir);
+    if let Some(served) = &served {
+        served.check(&config, command.forget_cluster.as_deref())?;
+    }
+
+    warn_of_settings(&args);
+    run_member(config, async |server: &Server| {
+        announce(server, &args).await;
+        server.ready().await;
+        if let Some((served, cluster)) = served.as_ref().zip(server.cluster().await)
+            && let Err(error) = served.remember(cluster)
+        {
+            tracing::debug!("the path of the data directory cannot be remembered: {error}");
+        }
+    })
 }
 
 fn run_dev(args: &ServeArgs) -> CommandResult {
@@ -121,6 +142,11 @@ pub(crate) fn temp_data(stopping: &[Signal]) -> Result<TempData, Failure> {
 
 /// Runs a member in a process for which [`prepare_process`] has already been called.
 pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
+    warn_of_settings(args);
+    run_member(config, async |server: &Server| announce(server, args).await)
+}
+
+fn warn_of_settings(args: &ServeArgs) {
     connection::variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     if args.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync: a crash of this machine WILL lose acknowledged writes");
@@ -132,7 +158,6 @@ pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
              measuring, build with `cargo build --release --bin tenure`"
         );
     }
-    run_member(config, async |server: &Server| announce(server, args).await)
 }
 
 /// Builds the tokio runtime of a member. It has one thread fewer than there are cores, because the

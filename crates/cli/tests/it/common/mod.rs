@@ -45,8 +45,10 @@ pub(crate) fn isolated(command: &mut Command) -> &mut Command {
         command.env("TENURE_CONTEXTS", "/dev/null");
     }
     // No test may reach the default data directory of the person who runs it.
-    if !explicit.iter().any(|name| name == "XDG_DATA_HOME") {
-        command.env("XDG_DATA_HOME", "/dev/null");
+    for variable in ["XDG_DATA_HOME", "XDG_STATE_HOME"] {
+        if !explicit.iter().any(|name| name == variable) {
+            command.env(variable, "/dev/null");
+        }
     }
     command
 }

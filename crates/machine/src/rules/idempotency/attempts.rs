@@ -194,7 +194,7 @@ impl Commit<'_> {
         first: Arc<IdempotencyRecord>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
         // A refused begin may keep its changes, and must not erase the first result.
-        self.m.check_new_work()?;
+        self.check_new_attempt(begin)?;
         self.remove_object(key);
         self.start_attempt(key, begin, Some(first))
     }
@@ -232,7 +232,7 @@ impl Commit<'_> {
         begin: &Begin,
         corrects: Option<Arc<IdempotencyRecord>>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
-        self.m.check_new_work()?;
+        self.check_new_attempt(begin)?;
 
         let attempt = self.issue_token(key)?;
         let previous = self.object::<IdempotencyRecord>(key);

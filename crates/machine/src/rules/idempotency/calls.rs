@@ -151,6 +151,10 @@ fn run_begin(
         "a call that waits can have a request id or a `waiter`, not both",
     )?;
 
+    if let Some(replay) = commit.replay_of_marked_webhook(begin) {
+        return Ok(begin_reply(begin, BeginResult::Replay(replay)));
+    }
+
     // The caller's settings may lengthen the retention, or make an unknown outcome need a decision.
     // If the call is alone in its transaction, both changes stay even if it is refused below.
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;

@@ -66,6 +66,7 @@ mod attempts;
 mod calls;
 mod checks;
 mod deletion;
+mod marks;
 mod record;
 mod replies;
 mod retry_period;
@@ -87,6 +88,7 @@ use crate::state::Machine;
 use crate::tables::schema::{AttemptPhase, IdempotencyRecord, ObjectKey};
 use crate::types::*;
 
+pub(super) use self::marks::{check_marked_name, marked_name};
 pub(crate) use self::replies::running;
 
 /// The largest body that is stored.

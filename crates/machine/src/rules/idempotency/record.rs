@@ -82,6 +82,13 @@ impl IdempotencyRecord {
         Some(Self { state: RecordState::Open(Box::new(open)), ..self.clone() })
     }
 
+    /// Makes this the record of a first attempt of `begin`, with the effect key that it had.
+    pub(in crate::rules) fn set_first_request(&mut self, begin: &Begin) {
+        self.began_with_fingerprint = begin.fingerprint.is_some();
+        self.fingerprint = begin.fingerprint.iter().flat_map(Message::encode_to_vec).collect();
+        self.note = begin.note.as_str().into();
+    }
+
     /// Whether the work is done, is running, or may have been done.
     pub(crate) fn is_claimed(&self, now: LogTime) -> bool {
         !matches!(self.state_at(now), None | Some("abandoned" | "released"))
@@ -231,6 +238,11 @@ impl IdempotencyRecord {
                 }
             };
         };
+        // An operator has marked the key as done, without knowing its request.
+        if stored.algorithm == texts::ANY_REQUEST && self.is_digest(&stored, b"") {
+            return None;
+        }
+
         let algorithm = &stored.algorithm;
         if print.algorithm != *algorithm {
             let how =
@@ -238,12 +250,22 @@ impl IdempotencyRecord {
             return mismatch(algorithm, &how);
         }
 
-        // An archived record keeps only a hash of the digest in memory.
-        let is_same = match self.archived() {
-            Some(_) => fingerprint_hash(&print.digest) == *stored.digest,
-            None => print.digest == stored.digest,
-        };
-        if is_same { None } else { mismatch(algorithm, "for another request") }
+        if self.is_digest(&stored, &print.digest) {
+            return None;
+        }
+        mismatch(algorithm, "for another request")
+    }
+
+    pub(in crate::rules) fn has_digest(&self, digest: &[u8]) -> bool {
+        self.fingerprint().is_some_and(|stored| self.is_digest(&stored, digest))
+    }
+
+    /// An archived record keeps only a hash of the digest in memory.
+    fn is_digest(&self, stored: &v1::Fingerprint, digest: &[u8]) -> bool {
+        match self.archived() {
+            Some(_) => fingerprint_hash(digest) == *stored.digest,
+            None => *digest == stored.digest,
+        }
     }
 
     /// The original record and result, if `begin` repeats the original request while a different

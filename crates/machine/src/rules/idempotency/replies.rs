@@ -49,7 +49,7 @@ pub(super) fn replay(
             record.add_details(refusal.fact("failed", done.failed), key, now)
         };
         // The size and the digest of an archived result are not in memory.
-        if done.archived.is_some() {
+        if done.archived.is_some() || *record.note == *texts::MARKED_DONE {
             return Err(refuse(format!("`{key}` has run; its result is not kept")).into());
         }
 

@@ -71,7 +71,7 @@ impl Machine {
     }
 
     /// The period that a new attempt stores.
-    pub(super) fn next_retry_period(
+    pub(in crate::rules) fn next_retry_period(
         &self,
         previous: Option<&IdempotencyRecord>,
         begin: &Begin,

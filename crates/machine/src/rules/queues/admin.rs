@@ -81,6 +81,11 @@ impl Rule for v1::JobCancelRequest {
                 return Err(RuleError::conflict(&id.to_string(), reason).into());
             }
             state => {
+                // An operator repeats the bad end of a job after marking it as partly done.
+                if commit.cleanup_queue(&key, &job).is_some() && job.lost_since().is_none() {
+                    commit.m.check_not_frozen()?;
+                }
+
                 let group = job.group().cloned();
                 let reason = match state {
                     _ if !self.reason.is_empty() => truncate(&self.reason),

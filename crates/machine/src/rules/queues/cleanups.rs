@@ -134,7 +134,7 @@ impl Commit<'_> {
             key: job.shown_key().unwrap_or_default().into(),
             effect_key: job.effect_key(id, self.m).into(),
             cause,
-            may_have_lost_steps: is_from_backup || may_be_repeat,
+            may_have_lost_steps: is_from_backup || may_be_repeat || job.lost_since().is_some(),
             awaited_step: Box::default(),
             begun_steps: job.step_count() as u32,
         };
@@ -142,6 +142,7 @@ impl Commit<'_> {
         let mut options =
             JobOptions { cleanup: Some(CleanupLink::Of(Box::new(ended))), ..JobOptions::default() };
         if let Some(first) = &job.options {
+            options.lost_since = first.lost_since;
             options.tenant.clone_from(&first.tenant);
             options.headers.clone_from(&first.headers);
             options.traceparent.clone_from(&first.traceparent);

@@ -9,23 +9,33 @@ use crate::entry::command::JobId;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::release::Feature;
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{
     DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl,
 };
 use crate::rules::queues::ordering::Placement;
-use crate::rules::work_keys::{KEY_RETENTION_DEFAULT_MS, WorkEnd};
+use crate::rules::work_keys::{ANY_CONTENT, KEY_RETENTION_DEFAULT_MS, MARK, WorkEnd};
 use crate::state::Machine;
+use crate::tables::permissions::Verb;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, CleanupLink, DEAD, DueTime, HELD, Job, JobOptions, JobState, LEASED,
+    BACKOFF, CANCELLED, CleanupLink, DEAD, DueTime, HELD, Job, JobOptions, JobState, Kind, LEASED,
     ObjectKey, READY, WorkKey, job_state_name,
 };
 use crate::types::*;
 
+impl CheckPermissions for v1::EnqueueRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        let verb = if self.repair { Verb::Manage } else { Verb::Write };
+        caller.may(Kind::Queues, verb, NameSet::One(self.queue.as_bytes()))
+    }
+}
+
 impl Rule for v1::EnqueueRequest {
     fn since(&self) -> u16 {
         let keeps_first = |new: &v1::NewJob| new.on_duplicate() == v1::OnDuplicate::KeepFirst;
-        Feature::FirstPayload.version_if(self.jobs.iter().any(keeps_first))
+        let of_payloads = Feature::FirstPayload.version_if(self.jobs.iter().any(keeps_first));
+        of_payloads.max(Feature::LostPeriods.version_if(self.repair))
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -39,6 +49,18 @@ impl Rule for v1::EnqueueRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::EnqueueReply, Rejection> {
+        if self.repair {
+            commit.check_is_no_cleanup(&self.queue, &self.jobs[0].key)?;
+        } else {
+            commit.m.check_new_work()?;
+        }
+
+        // An operator cannot know the bytes of the payload with which a producer may retry.
+        let work_key = |new| {
+            let key = WorkKey::of_job(&self.queue, new)?;
+            Some(if self.repair { WorkKey { fingerprint: ANY_CONTENT, ..key } } else { key })
+        };
+
         let key = commit.queue_for(&self.queue);
         let room = commit.check_backlog(&key, self.backlog_max);
 
@@ -46,13 +68,17 @@ impl Rule for v1::EnqueueRequest {
         let jobs = self
             .jobs
             .iter()
-            .map(|new| commit.add_job(&key, new, WorkKey::of_job(&self.queue, new)))
+            .map(|new| commit.add_job(&key, new, work_key(new)))
             .collect::<Result<Vec<_>, _>>()?;
         for (new, job) in self.jobs.iter().zip(&jobs) {
             let first = job.duplicate.then(|| JobId::parse(&job.id)).flatten();
             let first = first.map(|id| Revision(id.revision));
             let retention_ms = new.key_retention_ms.unwrap_or(KEY_RETENTION_DEFAULT_MS);
             commit.admit_child(&self.parent_job, &new.key, retention_ms, first)?;
+
+            if let Some(id) = JobId::parse(&job.id).filter(|_| self.repair) {
+                commit.doubt_steps_of(id);
+            }
         }
 
         // A duplicate needs no room.
@@ -131,6 +157,7 @@ impl Commit<'_> {
         work_key: Option<WorkKey>,
     ) -> Result<v1::EnqueuedJob, RuleError> {
         let key = self.queue_for(queue);
+        self.m.check_new_work()?;
         let enqueued = self.add_job(&key, new, work_key)?;
         self.serve_queue(&key, Some(&*new.group).filter(|group| !group.is_empty()));
         Ok(enqueued)
@@ -144,8 +171,6 @@ impl Commit<'_> {
         new: &v1::NewJob,
         work_key: Option<WorkKey>,
     ) -> Result<v1::EnqueuedJob, RuleError> {
-        self.m.check_new_work()?;
-
         // An idempotency key belongs to its job while that is open, and to a record afterwards.
         if let Some(work_key) = &work_key {
             if let Some(open) = self.m.open_use(key.namespace(), work_key) {
@@ -153,7 +178,7 @@ impl Commit<'_> {
                 self.check_payload(first, open.has_same_content, work_key, new)?;
                 return self.duplicate_job(key, first, new);
             }
-            if let Some(ended) = self.ended_use(key.namespace(), work_key, Revision(0))? {
+            if let Some(ended) = self.ended_use(key.namespace(), work_key, |_| true)? {
                 let (WorkEnd { revision, index, state }, ended_at) = ended.work;
                 let first = JobId { revision: revision.0, index };
                 self.check_payload(first, ended.has_same_content, work_key, new)?;
@@ -203,7 +228,10 @@ impl Commit<'_> {
         key: &WorkKey,
         new: &v1::NewJob,
     ) -> Result<(), RuleError> {
-        if is_same || new.on_duplicate() == v1::OnDuplicate::KeepFirst {
+        if is_same
+            || key.fingerprint == ANY_CONTENT
+            || new.on_duplicate() == v1::OnDuplicate::KeepFirst
+        {
             return Ok(());
         }
 
@@ -325,7 +353,7 @@ impl Commit<'_> {
         } else {
             let JobId { revision, index } = JobId::of_key(job_key);
             let end = WorkEnd { revision: Revision(revision), index, state: state as u32 };
-            self.end_work(namespace, key, end, dead_ms);
+            self.end_work(namespace, key, end, dead_ms, MARK.into());
         }
     }
 }

@@ -259,14 +259,13 @@ impl Rule for v1::NackRequest {
         if needs_decision && !self.unconfirmed && !self.abandoned {
             let delay_ms = Some(DECISION_PAUSE_MS);
             let end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
-            return commit
-                .end_delivery(&receipt, DeliveryEnd { cause: PauseCause::Decision, ..end });
+            return commit.report_end(&receipt, DeliveryEnd { cause: PauseCause::Decision, ..end });
         }
 
         let how =
             if self.unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Failed };
         let end = DeliveryEnd::new(how, &self.reason, self.delay_ms);
-        commit.end_delivery(
+        commit.report_end(
             &receipt,
             DeliveryEnd {
                 dead: self.dead,
@@ -328,7 +327,7 @@ impl Rule for v1::JobReleaseRequest {
             commit.await_steps(&job_key);
         }
 
-        commit.end_delivery(&receipt, end)
+        commit.report_end(&receipt, end)
     }
 }
 
@@ -746,7 +745,7 @@ impl Commit<'_> {
 
     /// Removes the oldest done jobs if the queue retains too many. Removes up to two per call, so
     /// that the count gradually converges to a lowered limit.
-    fn trim_done(&mut self, key: &ObjectKey) {
+    pub(super) fn trim_done(&mut self, key: &ObjectKey) {
         for _ in 0..2 {
             let queue = self.queue(key);
             let queued = self.jobs_of_queue(queue.number);
@@ -754,6 +753,19 @@ impl Commit<'_> {
             let Some(id) = queued.and_then(|queued| queued.done_beyond(max)) else { return };
             self.remove_object(&id.key(key.namespace()));
         }
+    }
+
+    /// Ends a delivery as its worker reports. During a hold, that must not end the job badly.
+    fn report_end(
+        &mut self,
+        receipt: &Receipt,
+        end: DeliveryEnd<'_>,
+    ) -> Result<v1::MoveReply, Rejection> {
+        let moved = self.end_delivery(receipt, end)?;
+        if [DEAD, CANCELLED].map(job_state_name).contains(&&*moved.state) {
+            self.m.check_not_frozen()?;
+        }
+        Ok(moved)
     }
 
     fn end_delivery(
@@ -1012,7 +1024,8 @@ impl Commit<'_> {
 
         // A decision may have shown that the job has done nothing, and so has expired.
         let is_changed = self.update_expiry(&job_key, &mut job);
-        if is_changed && job.end_of_life().is_some_and(|end| end <= self.m.age()) {
+        let has_expired = is_changed && job.end_of_life().is_some_and(|end| end <= self.m.age());
+        if has_expired && !self.m.is_frozen() {
             self.finish_job(&key, id, job, JobOutcome::Expired);
         } else {
             self.resume_job(&key, id, job);

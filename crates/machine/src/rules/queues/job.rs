@@ -64,6 +64,7 @@ impl JobOptions {
             refused_delivery: None,
             furthest: None,
             patches: Vec::new(),
+            lost_since: None,
         };
         (options != Self::default()).then(|| Arc::new(options))
     }

@@ -57,6 +57,7 @@
 //! - `dead_letters`: which dead jobs stay, and which have been overtaken in their group
 //! - `waits`: the parts of a job that end by a value from outside, or after a time
 //! - `cleanups` and `step_outcomes`: the job that follows a bad end, and what it can find out
+//! - `lost_jobs`: jobs that have run in a period that a restore has lost
 //! - `selector`: finds a job by its id or its key
 //! - `ordering`: the order in which jobs are delivered
 //! - `rates`: the rate limits of a queue and of its tenants
@@ -70,6 +71,7 @@ mod dead_letters;
 pub(crate) mod enqueue;
 mod finish;
 pub(crate) mod job;
+pub(super) mod lost_jobs;
 mod ordering;
 mod patches;
 mod progress;

@@ -357,7 +357,7 @@ impl Commit<'_> {
         call: Option<ReceiveCall>,
         share: usize,
     ) -> Vec<v1::DeliveredJob> {
-        if self.m.holds_work() {
+        if self.m.holds_deliveries() {
             return Vec::new();
         }
 

@@ -236,7 +236,7 @@ impl Commit<'_> {
     }
 
     /// The record of an attempt that may have run until `ended`, and has left no trace.
-    fn lost_attempt(&self, reason: &str, ended: LogTime) -> IdempotencyRecord {
+    pub(super) fn lost_attempt(&self, reason: &str, ended: LogTime) -> IdempotencyRecord {
         let open = OpenRecord { given_up: Some(reason.into()), ..self.ended_attempt(ended) };
         IdempotencyRecord {
             attempt: self.at,

@@ -343,7 +343,7 @@ pub(super) fn may_be_disproved(record: &IdempotencyRecord) -> bool {
     }
 }
 
-pub(super) fn is_unresolved(record: &IdempotencyRecord) -> bool {
+pub(in crate::rules) fn is_unresolved(record: &IdempotencyRecord) -> bool {
     open(record).is_some_and(|open| {
         matches!(
             open.phase,
@@ -402,12 +402,10 @@ impl Commit<'_> {
         }
 
         // The job deletes its steps when it ends, so they must not expire before that.
-        Ok(Begin {
-            note,
-            retention_ms: Some(KEPT_WITH_JOB_MS),
-            key_retention_ms: 0,
-            ..begin.clone()
-        })
+        let retention_ms = Some(KEPT_WITH_JOB_MS);
+        let begin = Begin { note, retention_ms, key_retention_ms: 0, ..begin.clone() };
+        self.doubt_step(id, &record_key, &begin);
+        Ok(begin)
     }
 
     /// Whether every attempt of a step has done nothing. That excludes a step which an operator has

@@ -66,6 +66,16 @@ impl Machine {
     pub(super) fn moment(&self) -> Moment {
         Moment { age: self.age(), wall: self.wall }
     }
+
+    /// The moment at which a value counts as sent. The hold after a restore times no wait out, but
+    /// a wait that has ended in the lost period may have had its consequences.
+    fn moment_of_send(&self) -> Result<Moment, RuleError> {
+        if !self.is_frozen() || !self.awaits_resume() {
+            return self.check_new_work().map(|()| self.moment());
+        }
+        self.check_not_rolled_back()?;
+        Ok(Moment { age: self.recovery.loss.until_age, wall: self.recovery.loss.until })
+    }
 }
 
 // ---- The handler's half ----
@@ -154,9 +164,7 @@ impl Rule for v1::JobSendRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobSendReply, Rejection> {
-        // This comes first, because a job that seems unknown may return with a restore.
-        commit.m.check_new_work()?;
-
+        let sent = commit.m.moment_of_send()?;
         let (id, mut job) = commit.selected_job(self.try_into()?)?;
         let reply = |outcome: &str, state: &str| v1::JobSendReply {
             outcome: outcome.into(),
@@ -172,7 +180,7 @@ impl Rule for v1::JobSendRequest {
             arrived_age: commit.m.age(),
             is_read: false,
         };
-        if let Some(outcome) = job.reason_to_drop(&self.name, &value, commit.m.moment()) {
+        if let Some(outcome) = job.reason_to_drop(&self.name, &value, sent) {
             let state = job.state.name();
             if outcome != "repeat" {
                 commit.show_dropped_value(id, job, self, outcome == "too-late");

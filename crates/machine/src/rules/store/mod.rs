@@ -25,13 +25,15 @@ use crate::entry::command::{Compare, CompareTarget, Condition, HeldAttempt, Op, 
 use crate::entry::record_store::{StoreLookup, StoreOp};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::release::Feature;
 use crate::rules::idempotency::object_name;
-use crate::rules::work_keys::is_work_key;
+use crate::rules::marks::marked_records;
+use crate::rules::work_keys::{is_of_pool, is_work_key};
 use crate::state::Machine;
 use crate::tables::record_index::{StoreItem, row_change_key, short_hash};
 use crate::tables::schema::{
     IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange,
-    StoreState, StoreWriter, Stored as _, StoredSlot, StoredSum, WorkKey, is_step,
+    StoreState, StoreWriter, Stored as _, StoredSlot, StoredSum, WorkKey, is_step, stays_in_memory,
 };
 use crate::types::*;
 
@@ -166,6 +168,7 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
                 names.extend(WorkKey::in_pool(&it.name, &it.key).map(name_of));
                 names.extend(WorkKey::of_refund(it).map(name_of));
             }
+            Call::BackupMarkDone(it) => names.extend(marked_records(it)),
             _ => {}
         },
         _ => {}
@@ -334,7 +337,7 @@ impl Machine {
         key: &ObjectKey,
         lookups: &[StoreLookup],
     ) -> Result<Option<StoredSlot>, RuleError> {
-        if !self.has_store() || is_step(key) {
+        if !self.has_store() || stays_in_memory(key) {
             return Ok(None);
         }
 
@@ -417,13 +420,13 @@ impl Commit<'_> {
     /// row until the leader has copied it there. The row gets the retention of `stub`, the record's
     /// new summary, or is removed if that is `None`.
     ///
-    /// Call this before the record or its slot changes. `stays_in_memory` means that the key will
-    /// have a record in memory.
+    /// Call this before the record or its slot changes. `is_in_memory` means that the key will have
+    /// a record in memory.
     pub(super) fn change_row(
         &mut self,
         key: &ObjectKey,
         stub: Option<&IdempotencyRecord>,
-        stays_in_memory: bool,
+        is_in_memory: bool,
     ) {
         if !self.m.has_store() {
             return;
@@ -434,7 +437,7 @@ impl Commit<'_> {
 
         // An unchanged row needs no note, unless that would be the key's only trace in the state.
         let is_in_file = self.m.objects.indexes.records.find(key).is_some();
-        if new.as_ref() == Some(&old) && (stays_in_memory || is_in_file) {
+        if new.as_ref() == Some(&old) && (is_in_memory || is_in_file) {
             return;
         }
 
@@ -446,6 +449,12 @@ impl Commit<'_> {
                 add_to_sums(&mut sums, &new.slot, &new.algorithm, 1);
             }
             self.change_sums(key.namespace(), sums);
+        }
+
+        // A refunded sale keeps its old row until the new record replaces it. Otherwise a restore
+        // that loses the refund would lose the sale too.
+        if is_in_memory && is_of_pool(key.name()) && self.m.has(Feature::LostPeriods) {
+            return;
         }
 
         self.put_object(
@@ -485,12 +494,14 @@ impl Commit<'_> {
     /// Removes a record, and any row that its key may have, without a lookup.
     pub(super) fn erase_record(&mut self, key: &ObjectKey) {
         self.set_record(key, None);
-        if self.m.dropped_to_store().0 > 0 && !is_step(key) {
-            self.put_object(
-                &row_change_key(&short_hash(key.as_bytes())),
-                RowChange { at: self.at, slot: None },
-            );
+        if self.m.dropped_to_store().0 > 0 && !stays_in_memory(key) {
+            self.erase_row(key);
         }
+    }
+
+    pub(super) fn erase_row(&mut self, key: &ObjectKey) {
+        let change = RowChange { at: self.at, slot: None };
+        self.put_object(&row_change_key(&short_hash(key.as_bytes())), change);
     }
 
     fn change_sums(&mut self, namespace: NamespaceId, changes: BTreeMap<LogTime, [i64; 3]>) {

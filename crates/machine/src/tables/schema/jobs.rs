@@ -70,6 +70,8 @@ coded_struct! {
         /// How far the handler has got in any attempt: see `rules/queues/patches.rs`.
         pub(crate) furthest: Option<Checkpoint>,
         pub(crate) patches: Vec<Patch>,
+        /// From when on the job may have run without a trace: see `rules/queues/lost_jobs.rs`.
+        pub(crate) lost_since: Option<WallTime>,
     }
 }
 
@@ -646,6 +648,10 @@ impl Job {
         self.options.as_ref().map_or(&[], |options| &options.patches)
     }
 
+    pub(crate) fn lost_since(&self) -> Option<WallTime> {
+        self.options.as_ref()?.lost_since
+    }
+
     pub(crate) fn cleanup_link(&self) -> Option<&CleanupLink> {
         self.options.as_ref()?.cleanup.as_ref()
     }
@@ -755,7 +761,8 @@ impl Job {
     /// effect or a wait has begun, because it must be able to finish or undo its work.
     pub(crate) fn end_of_life(&self) -> Option<Age> {
         let ttl_ms = self.options.as_ref().map(|options| options.ttl_ms).filter(|ms| *ms > 0)?;
-        let has_effect = self.steps().is_some_and(|steps| !steps.can_expire);
+        let has_effect =
+            self.steps().is_some_and(|steps| !steps.can_expire) || self.lost_since().is_some();
         let has_waited = self.waits().iter().any(|wait| wait.timer.is_some());
         (!has_effect && !has_waited).then(|| self.enqueued_age.plus(ttl_ms))
     }

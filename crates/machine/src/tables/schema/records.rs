@@ -6,7 +6,9 @@ use prost::Message;
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::OnUnknown;
 
-use super::{DropRank, INDEXED_BYTES, OBJECT_BYTES, ObjectKey, RECORD_BYTES, Slots, Tracked};
+use super::{
+    DropRank, INDEXED_BYTES, OBJECT_BYTES, ObjectKey, RECORD_BYTES, Slots, Tracked, is_step,
+};
 use crate::entry::codec;
 use crate::entry::codec::Write as _;
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
@@ -18,11 +20,19 @@ use crate::types::*;
 /// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the
 /// request id of the call that ends it.
 pub(super) const END_RESERVED_BYTES: usize = 448;
+/// Begins the scope of the marks of a service's requests: see `rules/idempotency/marks.rs`.
+pub(crate) const MARKED_REQUESTS_PREFIX: &str = "marked-requests/";
 /// The size of an encoded result for which a running attempt has memory reserved.
 pub(crate) const RESULT_RESERVED_BYTES: usize = 1_344;
 /// The accounted sizes of an unfinished and a finished idempotency record, without their contents.
 const OPEN_BYTES: usize = 224;
 const DONE_BYTES: usize = 48;
+
+/// Whether the record with this key never moves to a file or to the record store. A step is deleted
+/// with its job, which would cost a copy of its file's index. A mark is read without a lookup.
+pub(crate) fn stays_in_memory(record: &ObjectKey) -> bool {
+    is_step(record) || record.name().starts_with(MARKED_REQUESTS_PREFIX.as_bytes())
+}
 
 coded_struct! {
     /// The record of one idempotency key in a scope. The first attempt creates it. It is removed

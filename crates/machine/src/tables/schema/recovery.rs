@@ -33,6 +33,34 @@ coded_struct! {
         /// Until when no native lock is granted. `None` once that time has passed.
         pub(crate) locks_wait_until: Option<LogTime>,
     }
+    since version 3 {
+        pub(crate) loss: Loss,
+        /// Whether the cluster is a clone that no operator has resumed.
+        pub(crate) is_held_clone: bool,
+        /// Whether deliveries wait until the deadlines of a hold have been applied.
+        pub(crate) is_thawing: bool,
+    }
+}
+
+coded_struct! {
+    /// What the cluster's restores and rollbacks have lost: see `rules/lost_period.rs`.
+    #[derive(Default)]
+    pub(crate) struct Loss as "the lost period" {
+        /// When the newest lost period begins. Zero if that is not known.
+        pub(crate) from: WallTime,
+        /// When it ends. Zero if nothing was ever lost.
+        pub(crate) until: WallTime,
+        /// The same moment on the clock of deadlines.
+        pub(crate) until_age: Age,
+        /// Whether the end still moves, because the restored cluster has not begun to serve.
+        pub(crate) is_open: bool,
+        /// Whether the period includes a rollback, whose writes only a continuous backup has.
+        pub(crate) has_rollback: bool,
+        /// The first revision after the newest lost period. It names the current epoch.
+        pub(crate) epoch: Revision,
+        /// The earlier epochs of this history, each with the time of its last entry that was kept.
+        pub(crate) earlier_epochs: Vec<(Revision, LogTime)>,
+    }
 }
 
 coded_struct! {
