@@ -228,7 +228,8 @@ def test_accepting_the_loss_issues_no_token_or_number_again(cluster):
     first = cluster[0]
 
     def take():
-        token = first.call("locks:acquire", name="report", ttl_ms=HOUR_MS)["token"]
+        # After an accepted loss, locks wait for the default TTL.
+        token = until(lambda: first.call("locks:acquire", name="report", ttl_ms=HOUR_MS).get("token"), "the lock")
         return int(token), int(first.call("sequences:next", name="invoice")["first"])
 
     take_images(cluster)

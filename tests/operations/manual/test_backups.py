@@ -90,4 +90,4 @@ def test_an_upgrade_begins_with_a_verified_backup_and_ends_with_finish(operator)
     [finish] = operator.blocks("operating/upgrade.md", "## Finish")
 
     assert "verified" in operator.run(f"ln -s bin/tenure .\n{verify}")
-    assert "version 2" in operator.run(finish)
+    assert "version 3" in operator.run(finish)
