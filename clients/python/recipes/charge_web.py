@@ -1,7 +1,8 @@
 # An endpoint that charges once, however often a phone repeats its request.
 #
 #     gunicorn charge_web:app --threads 8
-#     curl -d '' -H 'X-User: ann' -H 'Idempotency-Key: 8f14e45f' localhost:8000/orders/43/charge
+#     curl -d '' -H 'X-User: ann' localhost:8000/orders/43/charge \
+#         -H 'Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60'
 #
 # If it is killed during a charge, the next retry asks the provider for the receipt, and gets 409
 # until that is known. The provider gets the effect key and not the customer's key, because two

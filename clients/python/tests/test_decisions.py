@@ -27,15 +27,14 @@ from tenure._transport.core import Core
 from tenure._transport.flows import ApiRequest, ApiResponse, Flow, NoResponse, Pause
 from tenure._transport.request_ids import IdAllocator
 from tenure._web.exchange import Exchange
+from tenure._web.owners import is_random, owner_of
 from tenure._web.request_identity import (
     GUESTS,
     check_guest_key,
     event_address,
     fingerprint,
     is_placeholder,
-    is_random,
     key_in,
-    owner_of,
     scope,
 )
 

@@ -112,7 +112,7 @@ def test_settle_waits_two_minutes_before_it_believes_a_missing_receipt() -> None
 
 # Endpoints.
 
-HEADERS = {"Idempotency-Key": "8f14e45f-ceea-467f", "X-User": "ada"}
+HEADERS = {"Idempotency-Key": "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60", "X-User": "ada"}
 
 
 def test_a_payment_is_repeated_after_an_error_and_then_replayed() -> None:

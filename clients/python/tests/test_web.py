@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import re
 import threading
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -754,6 +755,9 @@ def test_only_a_success_ends_a_webhook_event(
         ({"profile": "webhook", "service": 7}, "service"),
         ({"profile": "webhook", "on_unknown": "ask"}, "on_unknown"),
         ({"profile": "webhook", "retention": 2}, "retention"),
+        ({"caller": str, "service": "shop", "random_keys": "[a-z"}, "random_keys"),
+        ({"caller": str, "service": "shop", "random_keys": re.compile(b"a")}, "random_keys"),
+        ({"caller": str, "service": "shop", "ignore_key": "/login"}, "ignore_key"),
     ],
 )
 def test_wrong_options_fail_at_the_start(client: tenure.Client, given: Any, wrong: str) -> None:
@@ -781,20 +785,6 @@ def test_any_result_of_an_operator_is_a_valid_response(
         retry = post("/pay", b"", {"Idempotency-Key": key})
         assert (retry.status, retry.body) == (status, body)
         assert not any(value in retry.header(one.lower()) for one, value in invalid.items())
-
-
-def test_a_form_whose_csrf_token_is_refused_runs_again(client: tenure.Client, name: str) -> None:
-    app = flask.Flask("shop")
-
-    @app.post("/pay")
-    @client.idempotent(
-        service="shop", key=lambda request: request.form["key"], caller=lambda request: name
-    )
-    def pay() -> Any:
-        return "", 201 if flask.request.form["csrf_token"] == "new" else 400
-
-    forms = [{"key": "1", "csrf_token": token} for token in ("old", "new")]
-    assert [app.test_client().post("/pay", data=form).status_code for form in forms] == [400, 201]
 
 
 def test_fastapi_takes_the_caller_from_a_dependency(client: tenure.Client, name: str) -> None:
@@ -896,6 +886,7 @@ def test_an_unavailable_store_is_a_503_without_its_address(
     response = app.test_client().post("/pay")
     assert (response.status_code, response.headers["retry-after"]) == (503, "1")
     assert "db.internal" not in response.text
+    assert json.loads(response.text)["error"]["type"] == "api_error"
 
 
 def test_the_default_client_is_chosen_for_each_request(

@@ -1,6 +1,5 @@
 """A redirect or a 409 frees the key only if it shows that nothing was done."""
 
-import gzip
 import uuid
 from collections.abc import Callable
 from typing import Any
@@ -18,8 +17,7 @@ import tenure
 from tenure._web.responses import Response
 from test_web import SHARED
 
-KEY = {"Idempotency-Key": "8f14e45f-ceea-467f"}
-IN_FLIGHT = tenure.InFlightError({"code": "IN_FLIGHT"})
+KEY = {"Idempotency-Key": "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60"}
 
 
 def outcome_of(send: Callable[[], Response], handler: Mock) -> str:
@@ -139,7 +137,7 @@ def test_the_default_redirect_of_fastapi_is_replayed(client: tenure.Client, name
     [
         (ValueError("a violated constraint"), "unknown"),
         (tenure.HeldError({"code": "HELD"}), "unknown"),
-        (IN_FLIGHT, "release"),
+        (tenure.InFlightError({"code": "IN_FLIGHT"}), "unknown"),
         (tenure.RetryableError(), "release"),
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
@@ -161,15 +159,6 @@ def test_an_error_handler_can_free_the_key(client: tenure.Client, name: str) -> 
     app.errorhandler(tenure.HeldError)(lambda error: ("", 409, {"Retry-After": "1"}))
 
     assert outcome_of(lambda: django_site.wsgi(app)("/pay", b"", KEY), handler) == "release"
-
-
-def test_a_refusal_that_interrupts_other_work_leaves_the_outcome_unknown(
-    client: tenure.Client, name: str
-) -> None:
-    handler = Mock(side_effect=lambda: client.once(name, Mock(side_effect=IN_FLIGHT), scope="test"))
-    post = serve("flask", client, handler)
-
-    assert outcome_of(lambda: post("/pay", b"", KEY), handler) == "unknown"
 
 
 @pytest.mark.parametrize("framework", ["flask", "fastapi", "ninja"])
@@ -221,17 +210,6 @@ def test_only_a_webhook_is_left_to_its_provider(
 
     record = client.read("idempotency:get", {"scope": f"{name} ann POST /pay", "key": name})
     assert record["record"].get("webhook", False) == ("profile" in options)
-
-
-def test_the_in_flight_of_another_service_is_seen_through_compression(
-    client: tenure.Client, name: str
-) -> None:
-    problem = b'{"type": "urn:tenure:idempotency:in-flight"}' + b" " * 200
-    handler = Mock(return_value=(gzip.compress(problem), 409, {"Content-Encoding": "gzip"}))
-    app = flask.Flask("shop")
-    app.post("/pay")(client.idempotent(service=name, caller=lambda _: "ann")(lambda: handler()))
-
-    assert outcome_of(lambda: django_site.wsgi(app)("/pay", b"", KEY), handler) == "release"
 
 
 @pytest.mark.parametrize("status, outcome", [(201, "unknown"), (409, "store")])

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from typing import Any
 from unittest.mock import Mock
 
@@ -113,22 +114,49 @@ def test_a_request_without_a_service_does_not_run(
 # Hosts and guests.
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_a_chosen_key_is_replayed_only_under_its_host(
-    client: tenure.Client, name: str, framework: str, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    "note, owner, status",
+    [
+        ("POST /pay", "host=acme.example", 201),
+        ("POST /pay", "host=globex.example", 409),
+        ("POST /pay owner:0123456789abcdef /", "host=acme.example", 201),
+        ("POST /pay owner:0123456789abcdef", "host=acme.example", 409),
+    ],
+)
+def test_a_record_without_marks_is_replayed_to_its_stored_owner(
+    client: tenure.Client, name: str, note: str, owner: str, status: int
 ) -> None:
-    work = Mock(return_value=201)
-    post = route(framework, client.idempotent(service=name, caller=lambda _: 7), work)
-    first = post_to(post, "acme.example", "invoice-1001")
+    """Version 0.2.0 stored only the header."""
+    digest = base64.b64encode(fingerprint("POST", b"/pay", "", "", b"", None)).decode()
+    record = {"scope": f"{name} 7 POST /pay", "key": "1", "note": note}
+    result = {"status": 201, "headers": [{"name": "tenure-owner", "value": owner}]}
+    body = {**record, "fingerprint": {"algorithm": ALGORITHM, "digest": digest}, "result": result}
+    client.change("idempotency:once", body)
+    post = route("flask", client.idempotent(service=name, caller=lambda _: 7), lambda _: 500)
 
-    other = post_to(post, "globex.example", "invoice-1001")
-    again = post_to(post, "Acme.example:8080", "invoice-1001")
+    assert post_to(post, "acme.example", "1", SOAPAction="charge").status == status
 
-    assert_is_withheld(other)
-    assert (again.status, again.header("idempotent-replayed"), work.call_count) == (201, "true", 1)
-    assert first.header("tenure-owner") == again.header("tenure-owner") == ""
+
+def test_a_response_stores_its_owner_for_older_processes(client: tenure.Client, name: str) -> None:
+    post = route("flask", client.idempotent(service=name, caller=lambda _: 7), lambda _: 201)
+
+    post_to(post, "Acme.example:8080", "1")
+
+    record = client.read("idempotency:get", {"scope": f"{name} 7 POST /pay", "key": "1"})["record"]
+    assert {"name": "tenure-owner", "value": "host=acme.example"} in record["result"]["headers"]
+
+
+def test_a_withheld_response_is_logged_with_the_options_that_help(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    idempotent = client.idempotent(service=name, caller=lambda _: 7, random_keys=re.compile("r.*"))
+    post = route("flask", idempotent, lambda _: 201)
+
+    statuses = [post_to(post, host, key).status for key in "r1" for host in ("acme", "globex")]
+
+    assert statuses == [201, 201, 201, 409]
     [warning] = warnings(caplog)
-    assert "`caller`" in warning and "`service`" in warning
+    assert all(f"`{option}`" in warning for option in ("caller", "service", "random_keys"))
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -143,33 +171,6 @@ def test_behind_a_proxy_only_the_forwarded_host_counts(
 
     assert again.status == 201
     assert_is_withheld(other)
-
-
-@pytest.mark.parametrize("caller", ["ann", "guest"])
-def test_a_random_key_is_replayed_under_any_host(
-    client: tenure.Client, name: str, caller: str
-) -> None:
-    work = Mock(return_value=201)
-    post = route("flask", client.idempotent(service=name, caller=lambda _: caller), work)
-
-    statuses = [post_to(post, host, UUID).status for host in ("shop.example", "www.shop.example")]
-
-    assert (statuses, work.call_count) == ([201, 201], 1)
-
-
-def test_a_guest_gets_no_replay_for_a_chosen_key(
-    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    work = Mock(return_value=201)
-    post = route("flask", client.idempotent(service=name, caller=lambda _: "guest"), work)
-
-    first, other = (post_to(post, "shop.example", "renewal-2027-01-05") for _ in range(2))
-
-    assert (first.status, work.call_count) == (201, 1)
-    assert_is_withheld(other)
-    assert b"UUID" in other.body
-    [warning] = warnings(caplog)
-    assert "`caller`" in warning
 
 
 def test_a_settled_response_belongs_to_the_request_that_asked(
@@ -209,7 +210,9 @@ def webhook(client: tenure.Client, service: str, work: Any) -> django_site.Post:
 def test_an_event_is_replayed_under_any_host(client: tenure.Client, name: str) -> None:
     post = webhook(client, name, Mock(side_effect=[201]))
 
-    assert [post_to(post, host, "evt-1").status for host in ("a.example", "b.example")] == [201] * 2
+    statuses = [post_to(post, host, "evt-1", SOAPAction=host).status for host in ("a", "b")]
+
+    assert statuses == [201, 201]
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)

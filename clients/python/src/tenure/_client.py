@@ -6,6 +6,7 @@ import builtins
 import functools
 import math
 import os
+import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import (
@@ -283,6 +284,8 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         retry_for: Duration | None = None,
         settle: Callable[[UnknownAttempt, Any], SettleResult] | None = None,
         profile: Literal["webhook"] | None = None,
+        random_keys: str | re.Pattern[str] | None = None,
+        ignore_key: bool | Callable[[Any], object] = False,
     ) -> Rule:
         """A decorator for handlers of Flask, Django and FastAPI, below the route. If a request is
         repeated with the same key, it does not run again, and gets the first response:
@@ -319,9 +322,15 @@ class ClientBase[L: LockBase, W: WorkerBase](Redirectable):
         profile: `webhook` is for events that a provider repeats until it gets 2xx. Only a 2xx is
         stored, and otherwise the next delivery runs. The content is not compared, and `caller` is
         optional.
+        random_keys: a regular expression for further keys that count as random, such as
+        `[A-Za-z0-9_-]{21}` for nanoids. The whole key must match. A UUID of version 4 or 7, with
+        dashes, is always random. Any other key belongs to the host name of its first request.
+        ignore_key: true, or a function of the request that returns true, lets a request such as a
+        login run each time. It needs no key and no caller, and its response is not stored.
         """
         limits = (ttl, wait, retention, key_retention, max_body)
-        return Rule(self, caller, key, service, *limits, on_unknown, retry_for, settle, profile)
+        policy = (on_unknown, retry_for, settle, profile)
+        return Rule(self, caller, key, service, *limits, *policy, random_keys, ignore_key)
 
 
 class Client(ClientBase[Lock, Worker]):

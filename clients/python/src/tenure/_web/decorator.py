@@ -23,6 +23,7 @@ import inspect
 import logging
 import math
 import os
+import re
 import secrets
 import sys
 import typing
@@ -31,7 +32,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
-from .._once.foreign_errors import ended_other_work, releases_key
+from .._once.foreign_errors import releases_key
 from .._once.keys import is_made_by_mistake
 from .._once.settle import Settler, UnknownAttempt, policy_fields
 from .._once.work import Attempt, begin, begin_or_settle, undo
@@ -39,6 +40,7 @@ from .._transport.clock import Duration, now
 from .._transport.core import Core, Json
 from .._transport.durations import milliseconds, retention_ms, seconds_of
 from .._transport.errors import (
+    ConflictError,
     InFlightError,
     InvalidError,
     NotFoundError,
@@ -51,6 +53,7 @@ from .._transport.threads import is_in_greenlet
 from .exchange import EXCHANGE, OUTCOME, Exchange, current_exchange, settled_response
 from .frameworks import Adapter, Django, Starlette, adapter_for, install
 from .middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
+from .owners import OPERATIONS, RANDOM_KEYS_ADVICE, Claim, is_random, owner_of, random_keys_pattern
 from .request_identity import (
     ALGORITHM,
     GUESTS,
@@ -58,15 +61,12 @@ from .request_identity import (
     check_guest_key,
     event_address,
     fingerprint,
-    has_forgery_token,
     is_placeholder,
-    is_random,
     key_in,
     key_in_json,
-    owner_of,
     scope,
 )
-from .responses import Response, problem, refusal, replay, withheld
+from .responses import Response, problem, refusal, replay
 from .routes import check_handler
 
 log = logging.getLogger("tenure")
@@ -86,6 +86,7 @@ CALLER = "tenure_caller"
 KEY_MISSING = (
     "this request needs an idempotency key{where}: a new random one, and the same for each retry"
 )
+IGNORE_KEY_ADVICE = "On the server, a route such as a login needs `ignore_key`"
 SERVICE_MISSING = (
     'service is missing: pass `service="NAME"`, or set TENURE_SERVICE. If this service has run '
     "before, use the name under which its keys are stored, which is the first word of their scope "
@@ -120,6 +121,8 @@ class Rule:
     retry_for: Duration | None
     settle: Any
     profile: str | None
+    random_keys: str | re.Pattern[str] | None
+    ignore_key: bool | Callable[[Any], object]
 
     def __post_init__(self) -> None:
         """Checks the options, fills in their defaults, and prepares the frameworks."""
@@ -163,6 +166,15 @@ class Rule:
             kind = type(self.service).__name__
             raise InvalidError(f"service is a {kind}: pass a name, or a function of the request")
 
+        self.random_pattern = random_keys_pattern(self.random_keys)
+        if not (isinstance(self.ignore_key, bool) or callable(self.ignore_key)):
+            kind = type(self.ignore_key).__name__
+            raise InvalidError(f"ignore_key is a {kind}: pass True, or a function of the request")
+
+        self._has_warned_of_guests = False
+        # These are patterns and not paths, so the application limits their number.
+        self._warned_routes: set[str] = set()
+
         BodyCopy.limit = max(BodyCopy.limit, self.max_body)
         BodyCopy.has_custom_keys |= self.key is not None
         install()
@@ -186,6 +198,26 @@ class Rule:
         )
         served.__signature__ = self._signature(handler)
         return cast(F, served)
+
+    def warn_of_guest_key(self) -> None:
+        if self._has_warned_of_guests:
+            return
+        self._has_warned_of_guests = True
+
+        message = "a guest's key is not a random UUID, so its retry will get no replay. %s"
+        log.warning(message, RANDOM_KEYS_ADVICE)
+
+    def warn_of_replayed_status(self, route: str, status: int) -> None:
+        """A 3xx or 4xx may only mean that a login or a form has expired."""
+        if not 300 <= status < 500 or route in self._warned_routes:
+            return
+        self._warned_routes.add(route)
+
+        message = (
+            "a stored %d is replayed on the route `%s`. If such a response means that nothing was "
+            "done, set its header `Idempotency-Outcome: retryable`, which frees the key"
+        )
+        log.warning(message, status, route)
 
     def _signature(self, handler: Callable[..., Any]) -> inspect.Signature:
         """The handler's signature, with the parameters that make FastAPI pass what we need."""
@@ -356,18 +388,13 @@ class Call:
             except BaseException as error:
                 exchange.record_error(error)
                 if not is_nested:
-                    self._note_if_uncaught(exchange, error, began)
+                    exchange.has_handler_error |= self._is_uncaught(error)
                     exchange.did_nothing = releases_key(error, began, outer)
                 raise
 
-    def _note_if_uncaught(self, exchange: Exchange, error: BaseException, began: float) -> None:
+    def _is_uncaught(self, error: BaseException) -> bool:
         """An HTTP exception of the framework is raised on purpose, so it counts as a response."""
-        if self.adapter is None or self.adapter.status_of(error) < 500:
-            return
-
-        # A refusal that has passed through the work of a `once` has interrupted that work.
-        never_began = isinstance(error, InFlightError) and not ended_other_work(error, began)
-        exchange.handler_error = "in-flight" if never_began else "uncaught"
+        return self.adapter is not None and self.adapter.status_of(error) >= 500
 
     def _serve_test(self, adapter: Adapter) -> Flow[Any]:
         """Serves a handler that a test calls directly. No framework will finish this request, so it
@@ -418,9 +445,12 @@ class Call:
 
     def _admit(self, adapter: Adapter, exchange: Exchange) -> Flow[Response | None]:
         """Returns the response to a request that must not run. Otherwise the exchange has an
-        attempt afterwards, unless the request has no key and needs none."""
+        attempt afterwards, unless its key is ignored, or it has no key and needs none."""
         rule = self.rule
         request = adapter.request
+
+        if (yield from self._ignores_key(adapter, exchange)):
+            return None
 
         raw_key = yield from self._read_key(adapter, exchange)
         if isinstance(raw_key, Response):
@@ -429,7 +459,8 @@ class Call:
             if request.method not in UNSAFE:
                 return None
             where = "" if callable(rule.key) else f" in `{rule.key or 'Idempotency-Key'}`"
-            return problem(400, "key-missing", "new-key", KEY_MISSING.format(where=where))
+            detail = f"{KEY_MISSING.format(where=where)}. {IGNORE_KEY_ADVICE}"
+            return problem(400, "key-missing", "new-key", detail)
 
         caller = yield from self._read_caller(adapter, exchange)
         try:
@@ -437,7 +468,7 @@ class Call:
         except ValueError as error:
             return problem(400, "key-malformed", "new-key", str(error))
         if caller is None:
-            detail = "a request with a key needs a known caller"
+            detail = f"a request with a key needs a known caller. {IGNORE_KEY_ADVICE}"
             return problem(401, "caller-missing", "same-key", detail)
 
         service = yield from self._read_service(adapter, exchange)
@@ -449,29 +480,30 @@ class Call:
         exchange.is_claimed = True
         exchange.stores_only_success = rule.is_webhook
         exchange.url = adapter.url()
-        may_share_key = not (rule.is_webhook or is_random(key))
-        if may_share_key:
-            hosts = adapter.header("host"), adapter.header("x-forwarded-host")
-            exchange.response_owner = owner_of(*hosts)
+        claim = self._claim(adapter, key, caller)
+        exchange.response_owner = claim.owner
         content = yield from self._read_content(adapter, exchange)
         if isinstance(content, Response):
             return content
 
         # The server grants an attempt, returns the stored response, or refuses.
-        body = self._begin_body(adapter, key)
+        path, _ = adapter.target()
+        body = {"key": key, "note": claim.note(_raw(f"{request.method} {path}")), **rule.options}
         if not rule.is_webhook:
-            body["fingerprint"] = _fingerprint(adapter, exchange, content)
+            body["fingerprint"] = _fingerprint(adapter, content)
         try:
             body["scope"] = yield from self._find_scope(adapter, service, caller, key)
             begun = yield from self._begin_or_settle(adapter, exchange, body)
         except TenureError as error:
+            if isinstance(error, ConflictError) and "differs" in error.facts:
+                return claim.refusal(error.facts["differs"])
             return refusal(error)
 
         if not isinstance(begun, Attempt):
-            is_guest = caller.lower() in GUESTS
-            if may_share_key and (refused := withheld(begun, exchange.response_owner, is_guest)):
-                return refused
+            if mark := claim.differing_mark(begun):
+                return claim.refusal(mark)
 
+            rule.warn_of_replayed_status(adapter.route(), begun["result"]["status"])
             origin = request.headers.get("origin", "")
             encodings = request.headers.get("accept-encoding", "")
             response, exchange.replay = replay(begun, origin, encodings)
@@ -494,10 +526,20 @@ class Call:
             check_guest_key(key)
         return key
 
-    def _begin_body(self, adapter: Adapter, key: str) -> Json:
-        path, _ = adapter.target()
-        note = _raw(f"{adapter.request.method} {path}")[:200].decode(errors="ignore")
-        return {"key": key, "note": note, **self.rule.options}
+    def _claim(self, adapter: Adapter, key: str, caller: str) -> Claim:
+        if self.rule.is_webhook:
+            return Claim()
+
+        headers = adapter.request.headers
+        operations = {name: adapter.header(name) for name in OPERATIONS if name in headers}
+        if is_random(key, self.rule.random_pattern):
+            return Claim.of(operations)
+
+        is_guest = caller.lower() in GUESTS
+        if is_guest:
+            self.rule.warn_of_guest_key()
+        owner = owner_of(adapter.header("host"), adapter.header("x-forwarded-host"))
+        return Claim.of(operations, owner, is_guest)
 
     def _find_scope(self, adapter: Adapter, service: str, caller: str, key: str) -> Flow[str]:
         """Each service, caller and route has its own keys."""
@@ -583,6 +625,12 @@ class Call:
         # Under ASGI, Django starts a thread for each request.
         return math.inf
 
+    def _ignores_key(self, adapter: Adapter, exchange: Exchange) -> Flow[bool]:
+        option = self.rule.ignore_key
+        if callable(option):
+            return bool((yield from self._read(adapter, exchange, option)))
+        return option
+
     def _read_key(self, adapter: Adapter, exchange: Exchange) -> Flow[object]:
         """Returns the key, `None`, or the response to a request whose body cannot be read."""
         source = self.rule.key
@@ -656,7 +704,7 @@ class Call:
         return too_large if is_too_large else cast(Content, content)
 
     def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Flow[Any]:
-        """Calls the user's `key`, `caller` or `service` function. A `KeyError`, as from
+        """Calls an option that is a function, such as `caller`. A `KeyError`, as from
         `request.headers["X-User"]` without that header, yields `None`."""
         function = adapter.off_loop(function) if self.is_async else function
         try:
@@ -680,15 +728,14 @@ class Call:
         return asyncio.run(wait())
 
 
-def _fingerprint(adapter: Adapter, exchange: Exchange, content: Content) -> Json:
-    """Hashes what must match in a retry. Also notes whether the request has a CSRF token."""
+def _fingerprint(adapter: Adapter, content: Content) -> Json:
+    """Hashes what must match in a retry."""
     request = adapter.request
     body = content if isinstance(content, bytes) else b""
     fields = None if isinstance(content, bytes) else content
     kind = request.headers.get("content-type", "")
     path, query = adapter.target()
 
-    exchange.has_forgery_token = has_forgery_token(request.headers.keys(), kind, body, fields)
     digest = fingerprint(request.method, _raw(path), query, kind, body, fields)
     return {"algorithm": ALGORITHM, "digest": base64.b64encode(digest).decode()}
 

@@ -12,10 +12,9 @@ import base64
 import contextlib
 import hashlib
 import logging
-import re
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, Literal
+from typing import Any
 
 from .._once.results import RESULT_BYTES_MAX, encode
 from .._once.settle import Done
@@ -26,7 +25,7 @@ from .._transport.core import Core, Json, payload
 from .._transport.errors import FencedError, InvalidError, TenureError, describe, is_temporary
 from .._transport.flows import Flow
 from .request_identity import Url
-from .responses import OWNER, Headers, Response, is_in_flight_problem, restore, superseded
+from .responses import OWNER, Headers, Response, restore, superseded
 
 log = logging.getLogger("tenure")
 
@@ -48,11 +47,6 @@ NOT_STORED = (
 )
 # The most header bytes that the server stores with a response.
 HEADER_BYTES_MAX = 64 << 10
-# Words in the addresses of login pages.
-LOGIN_WORDS = {
-    *("login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2"),
-    "openid-connect",
-}
 # A streamed response continues after its client disconnects, so that a retry can get it. These
 # limits stop an endless stream.
 ABANDONED_SECONDS_MAX = 3600.0
@@ -88,16 +82,15 @@ class Exchange(RunningWork):
         self.is_finished = False
         self.did_nothing = False
         """True if the handler has raised `RetryableError`."""
-        self.handler_error: Literal["uncaught", "in-flight"] | None = None
-        """Set if the handler has raised anything but an HTTP exception of its framework."""
+        self.has_handler_error = False
+        """True if the handler has raised anything but an HTTP exception of its framework."""
         self.has_returned_conflict = False
         """True if the handler has returned a response object with the status 409."""
         self.effect_key = ""
-        self.has_forgery_token = False
         self.stores_only_success = False
         self.url = Url("", "", "", "")
         self.response_owner = ""
-        """Stored with the response, unless it is empty: see `owner_of`."""
+        """Stored with the response, unless it is empty: see `owners.py`."""
 
         self.replay: Response | None = None
         """The stored response to send to the client, if this request is a replay."""
@@ -323,26 +316,20 @@ class Exchange(RunningWork):
     def _says_nothing_ran(self, head: Response) -> bool:
         if head.status in (307, 308):
             # A handler may also redirect after its work, as FastAPI's `RedirectResponse` does.
-            return _leads_to_login(head) or self.url.is_moved_to(head.header("location"))
-
+            return self.url.is_moved_to(head.header("location"))
         if head.status == 409:
-            response = Response(head.status, head.headers, bytes(self._body))
-            is_in_flight = self.handler_error == "in-flight" or is_in_flight_problem(response)
-            return is_in_flight or bool(head.header("retry-after"))
-
-        # After a stale CSRF token, the page may send the same request again with a new token.
-        may_be_stale = self.has_forgery_token and head.status in (400, 422)
-        return head.status in RELEASED or may_be_stale
+            return bool(head.header("retry-after"))
+        return head.status in RELEASED
 
     def _has_uncaught_error(self) -> bool:
         """Whether a 409 stands for an error of the handler, or of the commit after it."""
         has_failed_to_commit = bool(self._uncommitted) and not self.has_returned_conflict
-        return self.handler_error is not None or has_failed_to_commit
+        return self.has_handler_error or has_failed_to_commit
 
     def _encode_response(self, head: Response) -> Json:
         """The stored form of the response. If it is too large, a hash replaces its content."""
-        # After a 4xx or a redirect to a login page, a different request may reuse the key.
-        is_replaceable = 400 <= head.status < 500 or _leads_to_login(head)
+        # After a 4xx, a different request may reuse the key.
+        is_replaceable = 400 <= head.status < 500
         result: Json = {"status": head.status, "replaceable": is_replaceable}
 
         headers = _stored_headers(head, self.response_owner)
@@ -376,8 +363,3 @@ def settled_response(done: Done, owner: str) -> Json:
 
 def _stored_headers(head: Response, owner: str) -> Headers:
     return head.without(*NOT_STORED) + ([(OWNER, owner)] if owner else [])
-
-
-def _leads_to_login(head: Response) -> bool:
-    words = re.split(r"[^a-z0-9_-]", head.header("location").lower().partition("?")[0])
-    return 300 <= head.status < 400 and not LOGIN_WORDS.isdisjoint(words)

@@ -163,6 +163,10 @@ class Adapter:
         """The decoded path and the query."""
         raise NotImplementedError
 
+    def route(self) -> str:
+        """The pattern that has matched the path. It is empty if a test calls the handler."""
+        raise NotImplementedError
+
     def header(self, name: str) -> str:
         """All values of a header of the request, separated by commas."""
         return str(self.request.headers.get(name, ""))
@@ -217,6 +221,9 @@ class Flask(Adapter):
         path = self.context.get("SCRIPT_NAME", "") + self.request.path
         return path, self.request.query_string.decode(errors="replace")
 
+    def route(self) -> str:
+        return str(self.request.url_rule or "")
+
     def unwrapped_exchange(self) -> None:
         from flask import current_app
 
@@ -260,6 +267,9 @@ class Django(Adapter):
 
     def target(self) -> tuple[str, str]:
         return self._plain.path, self._plain.META.get("QUERY_STRING", "")
+
+    def route(self) -> str:
+        return str(getattr(self._plain.resolver_match, "route", ""))
 
     def unwrapped_exchange(self) -> Exchange | None:
         from django.urls import ResolverMatch
@@ -511,6 +521,11 @@ class Starlette(Adapter):
 
     def target(self) -> tuple[str, str]:
         return self.context["path"], self.context.get("query_string", b"").decode(errors="replace")
+
+    def route(self) -> str:
+        # Older versions of Starlette record only the route's function.
+        name = getattr(self.context.get("endpoint"), "__name__", "")
+        return str(getattr(self.context.get("route"), "path", name))
 
     def header(self, name: str) -> str:
         return ",".join(self.request.headers.getlist(name))

@@ -1,4 +1,4 @@
-"""The rules of idempotency keys: which requests are the same, and who owns a key.
+"""The rules of idempotency keys: which requests are the same, and which keys are valid.
 
 They are the same in all clients and in the gate. `docs/guides/middleware.md` explains
 them, and `tests/clients/conformance/idempotency.json` has examples for the tests.
@@ -7,7 +7,6 @@ them, and `tests/clients/conformance/idempotency.json` has examples for the test
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import json
 import re
 from collections.abc import Iterable
@@ -16,7 +15,8 @@ from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
 # Fingerprints of different rules cannot be compared, so a change of the rules needs a new name.
 ALGORITHM = "sha256-http-1"
-# Form fields with CSRF tokens. Their values change each time that the page is loaded.
+# Form fields with CSRF tokens. Their values change each time that the page is loaded. This list is
+# frozen: another name would change fingerprints, and therefore effect keys.
 FORGERY_TOKENS = {
     *(b"csrfmiddlewaretoken", b"authenticity_token", b"_token", b"__RequestVerificationToken"),
     *(b"_csrf", b"csrf_token"),
@@ -26,7 +26,6 @@ EXACT_MAX = 2.0**53
 DEPTH_MAX = 100
 SCOPE_MAX = 1024
 GUEST_KEY_MIN = 16
-RANDOM_KEY_MIN = 16
 GUESTS = {"guest", "anonymous", "anonymoususer", "nobody", "visitor"}
 
 # Strings that buggy programs send when a value is missing.
@@ -35,14 +34,6 @@ EMPTY_WORDS = {"none", "nil", "true", "false", "string", "object", "promise", "u
 PLACEHOLDER = re.compile(
     r"\[object |^\$\w+$|\$\{.*\}|\$\(.*\)|\{\{.*\}\}|^\{.+\}$|^<.+>$|^%.+%$", re.ASCII | re.I
 )
-
-UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.I)
-# A UUID without dashes, a ULID, or 16 or more lower-case hex digits with a letter.
-RANDOM_ID = re.compile(
-    r"[0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|(?=.*[a-f])[0-9a-f]{16,}"
-)
-# Many small letters that nobody can pronounce.
-JUMBLE = re.compile(r"(?=.*[^aeiouy]{6})[a-z]{24,}")
 
 # JavaScript writes a number with an exponent if it has more digits before its point.
 _PLAIN_DIGITS_MAX = 21
@@ -135,38 +126,6 @@ def check_guest_key(key: str) -> None:
         raise ValueError("without a login, a key needs at least 16 random characters: use a UUID")
 
 
-def is_random(key: str) -> bool:
-    """Whether no other customer can have chosen this key. This can miss a random key, so it must
-    never refuse a first request."""
-    runs = re.findall("[A-Za-z0-9]{8,}", key)
-    if UUID.search(key) or any(RANDOM_ID.fullmatch(run) or JUMBLE.fullmatch(run) for run in runs):
-        return True
-
-    # People write words and numbers. Chance makes pieces that are very short, or have no vowel.
-    # In a short run, four digits are a year or a counter, which people surround with letters.
-    runs = [run for run in runs if len(run) >= 24 or not re.search("[0-9]{4}", run)]
-    pieces = [piece for run in runs for piece in re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)]
-    scraps = [it for it in pieces if len(it) <= 2 or not re.search("[0-9aeiouy]", it, re.I)]
-    return len(key) >= RANDOM_KEY_MIN and len(scraps) >= 4
-
-
-def owner_of(host: str, forwarded_host: str) -> str:
-    """Names the site that a request is for, from its headers `Host` and `X-Forwarded-Host`."""
-    if forwarded_host.strip():
-        return "forwarded=" + ",".join(map(_host_name, forwarded_host.split(",")))
-    return "host=" + _host_name(host)
-
-
-def _host_name(host: str) -> str:
-    """Empty for `localhost` and IP addresses, which can differ between a service's processes."""
-    name = re.sub(r":\d*$", "", host.strip()).rstrip(".").lower()
-    try:
-        ipaddress.ip_address(name.strip("[]"))
-    except ValueError:
-        return "" if name == "localhost" else name
-    return ""
-
-
 def event_address(path: str, query: bytes) -> str:
     """A provider sends an event to each registered URL, and these may differ only in the query.
     That often has a token, so only its digest is stored."""
@@ -211,16 +170,6 @@ def fingerprint(
         content = body[:4] + bytes(4) + body[8:]
     parts = (method, _word(path), query, kind, body if content is None else content)
     return hashlib.sha256(_joined(parts)).digest()
-
-
-def has_forgery_token(
-    header_names: Iterable[str], content_type: str, body: bytes, fields: list[Field] | None
-) -> bool:
-    """Whether a request has a CSRF token, in a header or in its form."""
-    if any(re.search("csrf|xsrf|requestverificationtoken", name, re.I) for name in header_names):
-        return True
-    fields = fields or _fields(content_type.partition(";")[0].strip().lower(), content_type, body)
-    return any(name in FORGERY_TOKENS for name, _, _ in fields or ())
 
 
 def _joined(parts: Iterable[Any]) -> bytes:

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from wsgiref.util import is_hop_by_hop
 
-from .._once.results import headers_of
 from .._transport.core import Json, read_payload
 from .._transport.errors import (
     InFlightError,
@@ -92,31 +91,6 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> tuple[Response, R
     plain = Response(response.status, response.without("content-encoding"), body)
     for_client = response if is_accepted else plain
     return plain, for_client
-
-
-def withheld(stored: Json, owner: str, is_guest: bool) -> Response | None:
-    """For a key that is not random: the refusal to send instead of a stored response that may
-    belong to another customer."""
-    if is_guest:
-        reason = "guests cannot be told apart. Send a UUID as the key, or let `caller` find a user"
-        detail = "without a login, a response is repeated only for a random key: use a UUID"
-    elif headers_of(stored["result"]).get(OWNER, owner) != owner:
-        reason = (
-            "it was stored under another host name. "
-            "Let `caller` include the tenant, or make `service` a function of the request"
-        )
-        detail = "its response may belong to another caller"
-    else:
-        return None
-
-    log.warning("a stored response is withheld, because its key is not random, and %s", reason)
-    return problem(409, "caller-unsure", "ask", f"a request with this key has run, but {detail}")
-
-
-def is_in_flight_problem(response: Response) -> bool:
-    """Whether a response passes on the `in-flight` of another service."""
-    body = _decompress(response.header("content-encoding").lower(), response.body)
-    return b"urn:tenure:idempotency:in-flight" in (body or response.body)
 
 
 def _valid_response(result: Json, default_status: int) -> Response:
@@ -237,6 +211,12 @@ def problem(
         "title": HTTPStatus(status).phrase,
         "status": status,
         "detail": detail,
+        # Without this member, Stripe's SDK for Node takes a refusal for a success.
+        "error": {
+            "type": "api_error" if status >= 500 else "idempotency_error",
+            "code": kind,
+            "message": detail,
+        },
     }
     headers = [("content-type", "application/problem+json"), ("idempotency-retry", retry)]
     if after is not None:
