@@ -326,7 +326,8 @@ def fetch(a: Args, effect_key: str, body: bytes | None = b"") -> tuple[str, int]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         try:
-            response = opener.open(request, timeout=timeout(a))
+            with tenure.retryable_if_refused() if a.get("if_refused") else contextlib.nullcontext():
+                response = opener.open(request, timeout=timeout(a))
         except urllib.error.HTTPError as refusal:
             response = refusal
         with response:
@@ -351,10 +352,9 @@ def once_charge(a: Args) -> Any:
     def work(attempt: tenure.Attempt) -> str:
         if a.get("declined"):
             raise tenure.RetryableError("nothing was charged")
-        with tenure.retryable_if_refused() if a.get("if_refused") else contextlib.nullcontext():
-            body, status = fetch(a, attempt.effect_key)
-            if not 200 <= status < 300:
-                raise refusal(a, status) if "declare" in a else StatusError(status)
+        body, status = fetch(a, attempt.effect_key)
+        if not 200 <= status < 300:
+            raise refusal(a, status) if "declare" in a else StatusError(status)
         if a.get("after") == "raise":
             raise WorkError("the receipt is unreadable")
         return body

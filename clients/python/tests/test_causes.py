@@ -7,11 +7,13 @@ import smtplib
 import socket
 import threading
 import urllib.request
+import xmlrpc.client
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import httpx
 import pytest
 import requests
@@ -83,7 +85,7 @@ def provider(fault: str) -> Iterator[str]:
 @pytest.mark.parametrize(
     "fault", ["refused", "connect timeout", "slow", "closed", "truncated", "redirected"]
 )
-@pytest.mark.parametrize("library", ["urllib", "httpx", "async httpx"])
+@pytest.mark.parametrize("library", ["urllib", "httpx", "async httpx", "aiohttp"])
 def test_a_request_that_was_sent_may_have_happened(
     client: tenure.Client, name: str, library: str, fault: str
 ) -> None:
@@ -91,9 +93,16 @@ def test_a_request_that_was_sent_may_have_happened(
     timeout = httpx.Timeout(SOON, connect=connect, read=read)
     options: Any = {"timeout": timeout, "trust_env": False, "verify": False}
 
+    async def post_with_aiohttp() -> None:
+        limits = aiohttp.ClientTimeout(sock_connect=connect, sock_read=read)
+        async with aiohttp.ClientSession(timeout=limits) as session, session.post(url) as response:
+            await response.read()
+
     @tenure.retryable_if_refused()
     def work() -> None:
-        if library == "urllib":
+        if library == "aiohttp":
+            asyncio.run(post_with_aiohttp())
+        elif library == "urllib":
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             opener.open(url, b"", min(connect, read)).read()
         elif library == "httpx":
@@ -147,32 +156,83 @@ def test_a_429_counts_only_if_no_earlier_try_was_sent(
         assert is_unknown(client, name, work) == was_sent_before
 
 
-@pytest.mark.parametrize("fault, retries", [("refused", 0), ("crashed", 1)])
-def test_a_refusal_after_a_retry_of_stripe_proves_nothing(
-    client: tenure.Client, name: str, fault: str, retries: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("fault, retries", [("refused", 0), ("crashed", 1), ("redirected", 0)])
+@pytest.mark.parametrize("uses_httpx", [False, True])
+def test_a_refusal_after_a_retry_or_redirect_of_stripe_proves_nothing(
+    client: tenure.Client,
+    name: str,
+    fault: str,
+    retries: int,
+    uses_httpx: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     @tenure.retryable_if_refused()
     def work() -> None:
+        http = stripe.HTTPXClient(allow_sync_methods=True) if uses_httpx else None
         api = stripe.StripeClient(
-            "sk_test", base_addresses={"api": url}, max_network_retries=retries
+            "sk_test", base_addresses={"api": url}, max_network_retries=retries, http_client=http
         )
         api.v1.payment_intents.create({"amount": 30, "currency": "eur"})
 
     monkeypatch.setenv("no_proxy", "*")
     with provider(fault) as url:
-        assert is_unknown(client, name, work) == (fault == "crashed")
+        assert is_unknown(client, name, work) == (fault != "refused")
+
+
+def test_a_refusal_of_xmlrpc_may_follow_its_own_retry(client: tenure.Client, name: str) -> None:
+    @tenure.retryable_if_refused()
+    def work() -> None:
+        xmlrpc.client.ServerProxy(url).charge()
+
+    with provider("crashed") as url:
+        assert is_unknown(client, name, work)
+
+
+@pytest.mark.parametrize("error", ["error", "SdkError()", "RuntimeError() from error"])
+@pytest.mark.parametrize("call", ["httpx.post(url, trust_env=False)", "refuse()"])
+def test_an_untested_library_is_not_believed_and_the_log_says_what_to_do(
+    client: tenure.Client, name: str, call: str, error: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = f"try: {call}\nexcept Exception as error: raise {error}"
+    sdk_error = type("SdkError", (ConnectionRefusedError,), {"__module__": "sdk"})
+    sdk = {"__name__": "sdk", "httpx": httpx, "SdkError": sdk_error}
+    sdk["refuse"] = lambda: throw(ConnectionRefusedError())
+
+    @tenure.retryable_if_refused()
+    def work() -> None:
+        exec(compile(source, "/site-packages/sdk.py", "exec"), sdk, {"url": url})
+
+    with provider("refused") as url:
+        assert is_unknown(client, name, work)
+    assert caplog.text.count("raise `tenure.RetryableError` yourself") == 1
+
+
+def test_an_error_that_the_work_declares_needs_no_advice(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(tenure.FailedError):
+        client.once(name, lambda _: throw_wrapped(KeyError()), scope="test", fails_with=KeyError)
+
+    assert "RetryableError" not in caplog.text
+
+
+def test_django_may_send_the_mail(reserved: str) -> None:
+    import django_site  # noqa: F401
+    from django.core.mail.backends.smtp import EmailBackend
+
+    host, port = reserved.split(":")
+    with pytest.raises(tenure.RetryableError), tenure.retryable_if_refused():
+        EmailBackend(alias="default", host=host, port=int(port)).open()
 
 
 @pytest.mark.parametrize("tries", [1, 2])
 def test_an_error_that_counts_several_tries_proves_nothing(
     client: tenure.Client, name: str, tries: int
 ) -> None:
-    refused = ConnectionRefusedError()
-    metadata = {"HTTPStatusCode": 429, "RetryAttempts": tries - 1}
+    marker = tenure.RetryableError()
     errors = [
-        with_fields(response={"ResponseMetadata": metadata}),
-        linked(with_fields(attempts=tries), __cause__=refused),
-        linked(with_fields(last_attempt=SimpleNamespace(attempt_number=tries)), __cause__=refused),
+        linked(with_fields(attempts=tries), __cause__=marker),
+        linked(with_fields(last_attempt=SimpleNamespace(attempt_number=tries)), __cause__=marker),
     ]
 
     for number, error in enumerate(errors):
@@ -201,18 +261,24 @@ def test_only_a_few_errors_are_refusals(client: tenure.Client, name: str) -> Non
         linked(httpx.ConnectTimeout("the second try"), __context__=TimeoutError("the first")),
         linked(cycle, __cause__=cycle),
         Exception("like a group", [tenure.RetryableError(), TimeoutError()]),
+        Exception("like a group", [tenure.RetryableError(), refused]),
+        with_fields(http_status=429),
+        with_fields(response=httpx.Response(429)),
+        stripe.RateLimitError(http_status=429),
+        linked(with_fields(), __cause__=refused),
+        linked(RuntimeError("all tries have failed"), __cause__=refused),
+        linked(ConnectionRefusedError(), __cause__=linked(with_fields(), __cause__=refused)),
     ]
     not_done = [
         refused,
         socket.gaierror(),
         smtplib.SMTPConnectError(421, "later"),
         smtplib.SMTPRecipientsRefused({"ada": (450, b"later")}),
-        with_fields(http_status=429),
-        with_fields(response=httpx.Response(429)),
+        httpx.HTTPStatusError("", request=httpx.Request("POST", "/"), response=httpx.Response(429)),
         linked(
             ValueError(), __cause__=linked(tenure.RetryableError(), __cause__=tenure.UnknownError())
         ),
-        Exception("like a group", [tenure.RetryableError(), refused]),
+        Exception("like a group", [tenure.RetryableError(), tenure.RetryableError()]),
     ]
     for number, error in enumerate(unknown + not_done):
         found = is_unknown(client, f"{name}-{number}", lambda: throw_wrapped(error))  # noqa: B023

@@ -1,12 +1,12 @@
 """What the errors of other libraries prove: that nothing was done, a final failure, or nothing.
 
 Any error may come after the card was charged, so only the program's `RetryableError` shows that.
-Around a single call, `retryable_if_refused` turns a refusal into that marker. Both also count if
-another error wraps them. If several errors are involved, each of them must qualify. An HTTP status
-other than 429, or a redirect, shows that a server has handled a request.
+That marker also counts if another error wraps it. Around a single call, `retryable_if_refused`
+turns a refusal into the marker. If several errors are involved, each of them must qualify. An HTTP
+status other than 429, or a redirect, shows that a server has handled a request.
 
-A refusal proves nothing if the library may have sent the request before. But only the error is
-visible here. If it shows no trace of a library's retries, an earlier timeout goes unnoticed.
+A refusal proves nothing if the library may have sent the request before, and most libraries report
+only their last error. So only the standard library and `_TESTED_LIBRARIES` are believed.
 
 Some evidence is only in a traceback, and a library may change those details in any release. So a
 detail counts only if it is found. If it is missing, the outcome is unknown.
@@ -20,6 +20,7 @@ import enum
 import errno
 import functools
 import inspect
+import logging
 import re
 import socket
 import sys
@@ -34,18 +35,29 @@ from typing import (
 from .._transport.clock import now
 from .._transport.errors import InvalidError, RetryableError, TenureError, describe
 
+log = logging.getLogger("tenure")
+
 # Errors can form cycles. After this many, the outcome is unknown.
 CAUSES_MAX = 1000
 
+# The libraries whose errors show their retries and redirects, each with the packages that it is
+# built on. The tests run the real libraries.
+_TESTED_LIBRARIES = {
+    "aiohttp": (),
+    "httpx": ("httpcore", "anyio"),
+    "requests": ("urllib3",),
+    "stripe": ("requests", "urllib3", "httpx", "httpcore", "anyio"),
+    "urllib3": (),
+}
+_HTTP_CLIENTS = frozenset([*_TESTED_LIBRARIES, "urllib"])
 # As `package.Class`, because this package imports none of these libraries.
 _CONNECT_ERRORS = re.compile(
-    r"\w+\.ConnectTimeout(Error)?|(httpx|httpcore)\.ConnectError"
+    r"(httpx|httpcore)\.Connect(Error|Timeout)|requests\.ConnectTimeout"
+    r"|urllib3\.ConnectTimeoutError"
     r"|aiohttp\.(ClientConnectorError|ConnectionTimeoutError)"
 )
 # The functions of smtplib that run before any mail is sent.
 _SMTP_HANDSHAKE = ("connect", "ehlo", "helo", "starttls", "login")
-# The packages that follow redirects. Their refusal counts only if it is about the first request.
-_HTTP_CLIENTS = frozenset(["aiohttp", "httpx", "requests", "urllib", "urllib3"])
 # After a broken connection, aiohttp repeats other methods by itself, and keeps no trace of that.
 _AIOHTTP_SENDS_ONCE = {"POST", "PATCH"}
 # These libraries create a new request object for each redirect.
@@ -114,6 +126,8 @@ _CONSTRAINT_CLASSES = re.compile(
 _ENDED_WORK_AT = "_tenure_ended_work_at"
 # The attribute for the error that was being handled when `retryable_if_refused` began.
 _EARLIER_ERROR = "_tenure_earlier_error"
+# The attribute of an error that `retryable_if_refused` has not believed.
+_IS_DISBELIEVED = "_tenure_is_disbelieved"
 
 
 # Errors that show that nothing was done.
@@ -126,18 +140,17 @@ def retryable_if_refused() -> _RefusalBlock:
             send_mail(address)
 
     A refusal is a connection that was never made, HTTP status 429, or a reply that refuses the
-    whole mail of `smtplib`. So is any error of its handshake or login. Other errors pass unchanged,
-    as does the refusal of a request that its library may have sent before, such as a PUT of
-    aiohttp. Wrap only the call that has the effect, and only if the work has had no effect before
-    it. The block may `await`.
+    whole mail of `smtplib`. So is any error of its handshake or login. Wrap only the call that has
+    the effect, and only if the work has had no effect before it. The block may `await`. Never retry
+    the block inside the work: a refusal says nothing about an earlier try.
 
-    Never retry the block inside the work: a refusal says nothing about an earlier try. For the same
-    reason, turn off the library's own retries and redirects. An SDK's error for a 429 does not show
-    them, so it counts as a refusal even after one.
+    The error must belong to the standard library, `aiohttp`, `httpx`, `requests`, `stripe` or
+    `urllib3`, and must show that the request was neither repeated nor redirected. Your own code, or
+    Django's mail functions, must have called that library.
 
-    An error of `urllib`, `urllib3`, `requests`, `httpx` or `aiohttp` counts only if its response or
-    traceback shows that it is about the first request. To simulate a refusal in a test, raise
-    `ConnectionRefusedError`.
+    Other errors pass unchanged, even if they wrap a refusal, and leave the outcome unknown. If you
+    know that such an error means that nothing was done, raise `RetryableError` yourself. To
+    simulate a refusal in a test, raise `ConnectionRefusedError`.
     """
     return _RefusalBlock()
 
@@ -175,7 +188,10 @@ class _RefusalBlock(contextlib.ContextDecorator):
 
         is_refusal = False
         with contextlib.suppress(Exception):  # A property may raise anything.
-            is_refusal = _shows_nothing_done(error, self._began, self._outer, needs_marker=False)
+            if not _passed_untested_library(error):
+                began, outer = self._began, self._outer
+                is_refusal = _shows_nothing_done(error, began, outer, needs_marker=False)
+            vars(error)[_IS_DISBELIEVED] = not is_refusal
         if is_refusal:
             marker = RetryableError(describe(error))
             vars(marker)[_EARLIER_ERROR] = self._outer
@@ -193,7 +209,22 @@ def releases_key(error: BaseException, began: float, outer: BaseException | None
     with contextlib.suppress(Exception):  # A property may raise anything.
         did_nothing = _shows_nothing_done(error, began, outer, needs_marker=True)
         vars(error)[_ENDED_WORK_AT] = now()
+        if not did_nothing:
+            _explain_disbelief(error)
     return did_nothing
+
+
+def _explain_disbelief(error: BaseException) -> None:
+    """The block cannot log this itself, because the work may still handle or declare its error."""
+    for one in with_causes(error, contexts=False):
+        if vars(one).pop(_IS_DISBELIEVED, False):
+            message = (
+                "retryable_if_refused cannot tell from %s that nothing was done, so the outcome is "
+                "unknown. If you know that the request had no effect, and that its library has "
+                "neither repeated nor redirected it, raise `tenure.RetryableError` yourself"
+            )
+            log.warning(message, class_names(type(one))[0])
+            return
 
 
 def ended_other_work(error: BaseException, began: float) -> bool:
@@ -204,6 +235,9 @@ def ended_other_work(error: BaseException, began: float) -> bool:
 def _shows_nothing_done(
     error: BaseException, began: float, outer: BaseException | None, needs_marker: bool
 ) -> bool:
+    library = _library_of(error)
+    own_packages = (library, *_TESTED_LIBRARIES[library]) if library in _TESTED_LIBRARIES else ()
+
     pending = [(error, False)]
     checked_clients: set[str] = set()
     for _ in range(CAUSES_MAX):
@@ -221,6 +255,11 @@ def _shows_nothing_done(
         if (hidden := _hidden_by_quit(one)) is not None:
             pending.append((hidden, False))
             continue
+
+        # Only the standard library and the outermost error's own library are believed.
+        package = _library_of(one)
+        if not (needs_marker or package in own_packages or package in sys.stdlib_module_names):
+            return False
 
         # A failed call to Tenure says nothing about the effect.
         if isinstance(one, TenureError):
@@ -242,8 +281,14 @@ def _shows_nothing_done(
         is_connecting = is_connecting or _is_connect_error(one)
         causes = [cause for cause in errors_among([one.__cause__, *one.args]) if cause is not outer]
         is_wrapper = causes and isinstance(one, Exception) and not isinstance(one, TimeoutError)
-        is_refusal = is_connecting or _never_connected(one) or status == 429 or _refuses_mail(one)
-        if not (is_wrapper or (is_refusal and not needs_marker)):
+        is_busy = status == 429 and package in _HTTP_CLIENTS
+        is_refusal = is_connecting or is_busy or _never_connected(one) or _refuses_mail(one)
+        if needs_marker:
+            may_qualify = is_wrapper
+        else:
+            # Any code can wrap its last try in a `RuntimeError`.
+            may_qualify = is_refusal or (is_wrapper and package in _HTTP_CLIENTS)
+        if not may_qualify:
             return False
 
         related = {id(it): (it, is_connecting) for it in causes + errors_among(vars(one).values())}
@@ -256,6 +301,30 @@ def _shows_nothing_done(
             related.setdefault(id(context), (context, is_covered))
         related.pop(id(outer), None)
         pending += related.values()
+    return False
+
+
+def _library_of(error: BaseException) -> str:
+    """Ignores the bases of the class, because an SDK may derive its errors from a tested one."""
+    return type(error).__module__.partition(".")[0]
+
+
+def _passed_untested_library(error: BaseException) -> bool:
+    """Whether another library stands between the program and the library that made the call. It
+    may have tried several times, and raised the last error unchanged."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    frames = [frame for frame in frames if _package_of(frame) not in ("contextlib", "tenure")]
+    for frame in frames:
+        # Deeper frames of other packages only observe the call, as tracing libraries do.
+        package = _package_of(frame)
+        if package in _HTTP_CLIENTS or package == "smtplib":
+            return False
+        if package == "xmlrpc":
+            return True  # It repeats a request after a broken connection, and keeps no trace.
+
+        is_installed = re.search(r"[/\\](site|dist)-packages[/\\]", frame.f_code.co_filename)
+        if is_installed and package not in (_package_of(frames[0]), "django"):
+            return True
     return False
 
 
@@ -324,17 +393,10 @@ def _was_raised_in(error: BaseException, module: str, function: str) -> bool:
 
 
 def _counts_earlier_tries(error: BaseException) -> bool:
-    """Whether the error is the last of several. The others may have been sent."""
-    tries = [field_of(error, "attempts")]
-    tries.append(field_of(field_of(error, "last_attempt"), "attempt_number"))  # tenacity
-
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    retries = [it.f_locals.get("num_retries") for it in frames if _package_of(it) == "stripe"]
-    if isinstance(response := field_of(error, "response"), dict):  # botocore
-        retries.append(response.get("ResponseMetadata", {}).get("RetryAttempts"))
-
-    has_tries = any(isinstance(count, int) and count > 1 for count in tries)
-    return has_tries or any(retries)
+    """Whether the error is the last of several, as when tenacity has retried the whole block."""
+    last_attempt = field_of(error, "last_attempt")
+    tries = [field_of(error, "attempts"), field_of(last_attempt, "attempt_number")]
+    return any(isinstance(count, int) and count > 1 for count in tries)
 
 
 def _http_clients(error: BaseException) -> frozenset[str]:
@@ -348,6 +410,11 @@ def _is_first_request(error: BaseException, client: str) -> bool | None:
     """Whether the error is about the first request of a call, or `None` if nothing shows that."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     frames = [frame for frame in frames if _package_of(frame) == client]
+    if client == "stripe":
+        # Only a connect error has the frame of the retry loop. Its cause shows the redirects.
+        counts = [it.f_locals["num_retries"] for it in frames if "num_retries" in it.f_locals]
+        return not any(counts) if counts else None
+
     if any(frame.f_code.co_name in ("http_error_302", "resolve_redirects") for frame in frames):
         return False
 
