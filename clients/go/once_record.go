@@ -70,6 +70,7 @@ type replay struct {
 	FirstSeen   int64 `json:"first_seen_ms,string"`
 	Failed      bool
 	Unconfirmed bool
+	Note        string
 	Result      struct {
 		Status      int
 		Headers     []struct{ Name, Value string }

@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"regexp"
 	"slices"
@@ -28,11 +27,10 @@ const (
 	fingerprintRules = "sha256-http-1"
 	scopeMax         = 1024
 	guestKeyMin      = 16
-	randomKeyMin     = 16
-	randomScrapsMin  = 4
 )
 
-// Fields with CSRF tokens. They change when a page is reloaded.
+// Fields with CSRF tokens. They change when a page is reloaded, so fingerprints leave them out.
+// This list is frozen: another name would change fingerprints, and with them effect keys.
 var forgeryTokens = []string{"csrfmiddlewaretoken", "authenticity_token", "_token",
 	"__RequestVerificationToken", "_csrf", "csrf_token"}
 
@@ -116,110 +114,20 @@ func checkGuestKey(key string) error {
 
 func isGuest(caller string) bool { return slices.Contains(guests, strings.ToLower(caller)) }
 
-var (
-	uuidInKey = regexp.MustCompile(`(?i)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}`)
-	// In uuidOrULID, the UUID has no dashes.
-	uuidOrULID = regexp.MustCompile(`^([0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25})$`)
-	longHex    = regexp.MustCompile(`^[0-9a-f]{16,}$`)
-	longWord   = regexp.MustCompile(`^[a-z]{24,}$`)
-	consonants = regexp.MustCompile(`[^aeiouy]{6}`)
-	keyRuns    = regexp.MustCompile(`[A-Za-z0-9]{8,}`)
-	keyNumber  = regexp.MustCompile(`[0-9]{4}`)
-	keyPieces  = regexp.MustCompile(`[A-Z]?[a-z]+|[A-Z]+|[0-9]+`)
-)
-
-// isRandom reports whether a key is random, so that no two customers choose it. It can miss a
-// random key, so it must never refuse a first request.
-func isRandom(key string) bool {
-	if uuidInKey.MatchString(key) {
-		return true
-	}
-
-	scraps := 0
-	for _, run := range keyRuns.FindAllString(key, -1) {
-		if uuidOrULID.MatchString(run) || (longHex.MatchString(run) && strings.ContainsAny(run, "abcdef")) {
-			return true
-		}
-		if longWord.MatchString(run) && consonants.MatchString(run) {
-			return true
-		}
-
-		// In a short run, four digits are a year or a counter, which people surround with letters.
-		if len(run) < 24 && keyNumber.MatchString(run) {
-			continue
-		}
-
-		// People write words and numbers. Random text falls into short or unpronounceable scraps.
-		for _, piece := range keyPieces.FindAllString(run, -1) {
-			if len(piece) <= 2 || !strings.ContainsAny(strings.ToLower(piece), "0123456789aeiouy") {
-				scraps++
-			}
-		}
-	}
-	return len(key) >= randomKeyMin && scraps >= randomScrapsMin
-}
-
-// ownerOf names the host that a request was sent to. Two tenants can each have a user 7 with the
-// key "1".
-func ownerOf(r *http.Request) string {
-	forwarded := strings.Join(r.Header.Values("X-Forwarded-Host"), ",")
-	if forwarded == "" {
-		return "host=" + hostName(r.Host)
-	}
-
-	var hosts []string
-	for host := range strings.SplitSeq(forwarded, ",") {
-		hosts = append(hosts, hostName(host))
-	}
-	return "forwarded=" + strings.Join(hosts, ",")
-}
-
-// hostName returns the name in a Host header. It is "" for localhost and IP addresses, because
-// these differ between the processes of a service.
-func hostName(host string) string {
-	host = strings.TrimSpace(host)
-	if at := strings.LastIndexByte(host, ':'); at >= 0 && strings.Trim(host[at+1:], "0123456789") == "" {
-		host = host[:at]
-	}
-	host = strings.ToLower(strings.TrimRight(host, "."))
-	if _, err := netip.ParseAddr(strings.Trim(host, "[]")); err == nil || host == "localhost" {
-		return ""
-	}
-	return host
-}
-
-// isLogin reports whether requests to this path are logins.
-func isLogin(path string) bool { return loginPath.MatchString(path) }
-
-// loginPath accepts "authenticate" only after general segments, because a payment is authenticated
-// too.
-var loginPath = regexp.MustCompile(`(?i)(/(log[-_]?in|logon|wp-login|sign[-_]?in)|` +
-	`^(/+(api|auth|users?|accounts?|sessions?|v\d+))*/+authenticate|` +
-	`(oauth2?|openid-connect)/token)(\.[^/]*)?/*$`)
-
-// isReplaceable reports whether a different request may reuse the key after this response: a 4xx,
-// or a redirect to a login page.
-func isReplaceable(status int, header http.Header) bool {
-	if status >= 300 && status < 400 {
-		return leadsToLogin(header)
-	}
-	return status >= 400 && status < 500
-}
+// isReplaceable reports whether a different request may reuse the key after this status.
+func isReplaceable(status int) bool { return status >= 400 && status < 500 }
 
 // Statuses that mean that nothing was done, so a retry may succeed.
 var released = []int{401, 403, 407, 412, 419, 421, 423, 425, 428, 429}
 
-// inFlightType marks Tenure's refusal of work that never began, which a service may pass on.
-const inFlightType = "urn:tenure:idempotency:in-flight"
-
 // saysNothingDone reports whether the response to a request for this URL frees its key. A 307, a
 // 308 or a 409 may also follow an effect, so these need more than their status.
-func saysNothingDone(requested *url.URL, status int, header http.Header, body []byte) bool {
+func saysNothingDone(requested *url.URL, status int, header http.Header) bool {
 	switch status {
 	case http.StatusTemporaryRedirect, http.StatusPermanentRedirect:
-		return leadsToLogin(header) || changesOnlyOrigin(requested, header.Get("Location"))
+		return changesOnlyOrigin(requested, header.Get("Location"))
 	case http.StatusConflict:
-		return header.Get("Retry-After") != "" || bytes.Contains(body, []byte(inFlightType))
+		return header.Get("Retry-After") != ""
 	}
 	return slices.Contains(released, status)
 }
@@ -257,33 +165,6 @@ func changesOnlyOrigin(from *url.URL, location string) bool {
 	hostOf := func(u *url.URL) string { return defaultPort.ReplaceAllString(strings.ToLower(u.Host), "") }
 	isSameOrigin := cmp.Or(to.Scheme, from.Scheme) == from.Scheme && hostOf(to) == hostOf(from)
 	return !isSameOrigin && cmp.Or(to.Path, "/") == cmp.Or(from.Path, "/") && to.RawQuery == from.RawQuery
-}
-
-func leadsToLogin(header http.Header) bool {
-	page, _, _ := strings.Cut(header.Get("Location"), "?")
-	return loginPage.MatchString(page)
-}
-
-// loginPage matches whole words in the URLs of login pages. "auth" is left out, because banks use
-// it in URLs that continue a card payment.
-var loginPage = regexp.MustCompile(
-	`(?i)(^|[^\w-])(log[-_]?in|wp-login|sign[-_]?in|oauth2?|openid-connect)($|[^\w-])`)
-
-var forgeryHeader = regexp.MustCompile(`(?i)csrf|xsrf|requestverificationtoken`)
-
-// hasForgeryToken reports whether a request comes from a page with a CSRF token.
-func hasForgeryToken(r *http.Request, body []byte) bool {
-	for name := range r.Header {
-		if forgeryHeader.MatchString(name) {
-			return true
-		}
-	}
-	media := r.Header.Get("Content-Type")
-	fields, _ := partsOf(media, body)
-	if strings.HasPrefix(strings.ToLower(media), "application/x-www-form-urlencoded") {
-		fields = fieldsOf(body)
-	}
-	return slices.ContainsFunc(fields, func(one field) bool { return slices.Contains(forgeryTokens, one.name) })
 }
 
 // eventAddress returns what stands for the path in a webhook's scope. A provider sends an event to

@@ -101,7 +101,7 @@ func TestRandomKeysAndOwnersAreThoseOfAllClients(t *testing.T) {
 	readExamples(t, &shared)
 
 	for _, one := range shared.RandomKeys {
-		if isRandom(one.Key) != one.Random {
+		if (webOptions{}).isRandom(one.Key) != one.Random {
 			t.Errorf("%+v", one)
 		}
 	}

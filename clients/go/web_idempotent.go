@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -32,16 +33,17 @@ const (
 const storeWait = 5 * time.Second
 
 // IdempotentOption is an option of Idempotent: Service, ServiceOf, MaxBody, IgnoreKey, KeyFrom,
-// Webhook, Retention, KeyRetention, TTL, Wait, OnUnknown, RetryFor or Settle.
+// RandomKeys, Webhook, Retention, KeyRetention, TTL, Wait, OnUnknown, RetryFor or Settle.
 type IdempotentOption interface{ applyToWeb(*webOptions) error }
 
 type webOptions struct {
 	workOptions
-	service   ServiceOf
-	maxBody   int64
-	ignoreKey IgnoreKey
-	keyFrom   string
-	isWebhook bool
+	service    ServiceOf
+	maxBody    int64
+	ignoreKey  IgnoreKey
+	keyFrom    string
+	randomKeys *regexp.Regexp // matches only whole keys; may be nil
+	isWebhook  bool
 }
 
 // Service is the name of the service to which keys belong. It must be the same in all processes of
@@ -80,8 +82,8 @@ func (m MaxBody) applyToWeb(o *webOptions) error {
 	return nil
 }
 
-// IgnoreKey selects requests that always run, with or without a key. It replaces the default, which
-// selects logins.
+// IgnoreKey selects requests that always run, with or without a key. Use it for a login, whose
+// response is secret, and whose retry needs a new cookie. By default, no request is ignored.
 type IgnoreKey func(*http.Request) bool
 
 func (i IgnoreKey) applyToWeb(o *webOptions) error {
@@ -133,14 +135,13 @@ func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.
 // without credentials return "guest": their keys need 16 characters.
 //
 //   - POST and PATCH without a key get 400. GET, HEAD, OPTIONS and TRACE are passed on.
-//   - Logins, such as /login or /oauth/token, are passed on too, because a retry needs a new cookie.
-//     This does not apply with Webhook, or if the handler was registered for exactly this route.
+//     So are the requests that [IgnoreKey] selects, which should include logins.
 //   - While the first request runs, others wait for its response for 10 s, or as long as Wait
 //     allows. Then they get 409 with Retry-After.
-//   - If a key is not random, its response is not replayed to a guest, or under another host name.
-//     Such a retry gets 409, and does not run.
-//   - A different request with the same key gets 422, unless the stored response is a 4xx or a
-//     redirect to a login page.
+//   - A key is random if it is a UUID of version 4 or 7, or matches [RandomKeys]. With any other
+//     key, a guest's retry gets 409, and does not run. So does a retry under another host name.
+//   - A different request with the same key gets 422, unless the stored response is a 4xx. Another
+//     SOAPAction, X-Amz-Target or method override gets 422 even then.
 //   - The handler runs to its end even if the client disconnects: its context does not end with the
 //     connection, but keeps its deadline. [EffectKey] returns the key for a payment provider.
 //   - Calls to Tenure with that context wait out an outage, for at most 20 s in total.
@@ -149,9 +150,9 @@ func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.
 //     (`tenure once reconcile`), or [Settle] does. With Retry, the handler runs again instead,
 //     perhaps for the second time, until [RetryFor] has passed.
 //   - 401, 403, 407, 412, 419, 421, 423, 425, 428 and 429 free the key, because nothing was done. So
-//     does a 409 with Retry-After, or with Tenure's own in-flight refusal, and a 307 or 308 that leads
-//     to a login, or changes only the scheme or the host. Any other 409 is stored if the handler has
-//     written it and no earlier attempt's outcome is unknown. Otherwise its outcome is unknown.
+//     does a 409 with Retry-After, and a 307 or 308 that changes only the scheme or the host. Any
+//     other 409 is stored if the handler has written it and no earlier attempt's outcome is
+//     unknown. Otherwise its outcome is unknown.
 //   - The header Idempotency-Outcome overrides the status: `final` stores the response, and
 //     `retryable` frees the key. So does a panic with ErrRetryable.
 //   - A response that is flushed, or has more than 256 KiB, is sent while it is written. If it has
@@ -175,19 +176,16 @@ func (c *Client) Idempotent(
 	}
 
 	cors := new(corsCache)
+	hints := &hints{routes: map[string]bool{}}
 	return func(next http.Handler) http.Handler {
-		return &middleware{client: c, caller: caller, webOptions: o, cors: cors, next: next}
+		return &middleware{client: c, caller: caller, webOptions: o, cors: cors, hints: hints, next: next}
 	}
 }
 
 // middlewareOptions validates the options of Idempotent, and fills in their defaults.
 func middlewareOptions(explicit []IdempotentOption) (webOptions, error) {
 	defaults := []IdempotentOption{MaxBody(defaultMaxBody), Wait(defaultWait),
-		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin),
-		Service(os.Getenv("TENURE_SERVICE"))}
-	if slices.Contains(explicit, Webhook()) {
-		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
-	}
+		Retention(defaultRetention), KeyRetention(defaultKeyRetention), Service(os.Getenv("TENURE_SERVICE"))}
 
 	o := webOptions{workOptions: defaultWorkOptions()}
 	for _, option := range append(defaults, explicit...) {
@@ -216,17 +214,6 @@ func middlewareOptions(explicit []IdempotentOption) (webOptions, error) {
 		return o, errNoService
 	}
 	return o, nil
-}
-
-// isUnmarkedLogin reports whether a request is a login, and the middleware covers many routes
-// instead of being registered for exactly this one.
-func isUnmarkedLogin(r *http.Request) bool {
-	endsWith := func(suffix string) bool { return strings.HasSuffix(r.Pattern, suffix) }
-	isWildcard := endsWith("/") || endsWith("...}") || endsWith("*")
-	isSingleRoute := r.Pattern != "" && !isWildcard
-
-	path, _ := target(r)
-	return !isSingleRoute && isLogin(path)
 }
 
 // EffectKey returns Attempt.EffectKey for the request that has this context, or "" if Idempotent
@@ -402,8 +389,9 @@ type middleware struct {
 	client *Client
 	caller func(*http.Request) string
 	webOptions
-	cors *corsCache
-	next http.Handler
+	cors  *corsCache
+	hints *hints
+	next  http.Handler
 }
 
 func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -498,26 +486,35 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	if err != nil {
 		return m.refuseAfter(err)
 	}
-	owner := m.ownerFor(r, key)
-	details := Fields{"note": note(r), "key_retention_ms": m.keyRetention.Milliseconds()}
+	claim := m.claimOf(r, caller, key)
+	if claim.isGuest {
+		m.hints.noteGuestKey(m.client.log, r)
+	}
+	details := Fields{"note": claim.noteWith(note(r)), "key_retention_ms": m.keyRetention.Milliseconds()}
 	if m.isWebhook {
 		details["webhook"] = true
 	} else {
 		details["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)}
 	}
-	o := m.optionsFor(r, copied.bytes, owner)
+	o := m.optionsFor(r, copied.bytes, claim.owner)
 	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, o)
+	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Facts["differs"] != "" {
+		return m.withhold(r, claim, refused.Facts["differs"])
+	}
 	if err != nil {
 		return m.refuseAfter(err)
 	}
-	if refusal := m.checkOwner(r, caller, owner, replay); refusal != nil {
-		return refusal
+	if replay != nil {
+		if mark := claim.differsFrom(replay); mark != "" {
+			return m.withhold(r, claim, mark)
+		}
 	}
 
 	if wrapped != nil {
 		wrapped.isProtected.Store(true)
 	}
 	if replay != nil {
+		m.hints.noteReplay(m.client.log, r, replay.httpStatus())
 		m.replay(w, r, replay)
 		return nil
 	}
@@ -527,7 +524,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
-	m.runHandler(ctx, w, r, a, body, owner, wrapped)
+	m.runHandler(ctx, w, r, a, claim.owner, wrapped)
 	return nil
 }
 
@@ -543,7 +540,7 @@ func (m *middleware) refuseAfter(err error) *refusal {
 // checkCaller refuses an unknown caller, and a guest's key that another guest could guess.
 func (m *middleware) checkCaller(caller, key string) *refusal {
 	if isPlaceholder(caller) {
-		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
+		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller. "+ignoreKeyHint)
 	}
 	if !m.isWebhook && isGuest(caller) {
 		if err := checkGuestKey(key); err != nil {
@@ -571,56 +568,40 @@ func (m *middleware) scopeFor(ctx context.Context, r *http.Request, service, cal
 	return plain, err
 }
 
-// ownerFor returns the owner of a request's response, or "" if no other customer would send its key.
-func (m *middleware) ownerFor(r *http.Request, key string) string {
-	if m.isWebhook || isRandom(key) {
-		return ""
-	}
-	return ownerOf(r)
-}
-
-// checkOwner withholds a stored response, if there is one, that may belong to another customer.
-func (m *middleware) checkOwner(r *http.Request, caller, owner string, replay *replay) *refusal {
-	if replay == nil || owner == "" {
-		return nil
+// withhold refuses a request whose key was first used with another value of this mark.
+func (m *middleware) withhold(r *http.Request, claim keyClaim, mark string) *refusal {
+	if mark == operationMark {
+		return refusalOf(ErrMismatch)
 	}
 
-	var reason string
-	switch stored := replay.header(ownerHeader); {
-	case isGuest(caller):
-		reason = "guests cannot be told apart, and its key is not random. " +
-			"Let the caller function identify them, or have them send a UUID"
-	case stored != "" && stored != owner:
-		reason = "its key was first used under another host name. " +
-			"Let the caller function include the tenant, or use tenure.ServiceOf"
-	default:
-		return nil
+	reason := "it was first used under another host name. " +
+		"Let the caller function include the tenant, use tenure.ServiceOf, "
+	if claim.isGuest {
+		reason = "guests cannot be told apart. Let the caller function identify them, "
 	}
-
-	m.client.log.Warn("tenure: withheld a stored response, because "+reason, "request", note(r))
+	m.client.log.Warn("tenure: withheld an earlier request's outcome, because its key is not random, and "+
+		reason+randomKeysHint, "request", note(r))
 	return refuse(409, "caller-unsure", "ask",
-		"a request with this key has run, but it may have been another caller's, so its response is withheld. "+
+		"a request with this key may have run, but it may have been another caller's, so its outcome is withheld. "+
 			"Check whether your request has run. For new requests, use a random key, such as a UUID")
 }
 
 // runHandler runs the handler under an attempt, and records the response that will end it.
 func (m *middleware) runHandler(
-	ctx context.Context, w http.ResponseWriter, r *http.Request, a *onceAttempt, body []byte, owner string,
-	wrapped *wrappedRequest,
+	ctx context.Context, w http.ResponseWriter, r *http.Request, a *onceAttempt, owner string, wrapped *wrappedRequest,
 ) {
 	working, returned := a.start(ctx, outliveRecord)
 	defer returned()
 
 	run := &keyedRun{
-		attempt:         a,
-		name:            requestName(r),
-		note:            note(r),
-		url:             publicURL(r),
-		owner:           owner,
-		hasForgeryToken: hasForgeryToken(r, body),
-		isWebhook:       m.isWebhook,
-		before:          w.Header().Clone(),
-		response:        newRecorder(w),
+		attempt:   a,
+		name:      requestName(r),
+		note:      note(r),
+		url:       publicURL(r),
+		owner:     owner,
+		isWebhook: m.isWebhook,
+		before:    w.Header().Clone(),
+		response:  newRecorder(w),
 	}
 	run.response.ignoresClient = true
 	defer func() { // even if the handler panics
@@ -678,7 +659,7 @@ func encodeSettledResponse(verdict Verdict, owner string) (Fields, error) {
 		return nil, invalid("WasDone got the status %d: it must be from 200 to 599", status)
 	}
 
-	result := Fields{"status": status, "replaceable": isReplaceable(status, response.Header)}
+	result := Fields{"status": status, "replaceable": isReplaceable(status)}
 	if len(response.Body) > resultMax {
 		return result.with(notRetained([]byte(response.Body))), nil
 	}
@@ -802,17 +783,16 @@ func (r *replay) httpStatus() int {
 
 // keyedRun is a request whose handler runs under an attempt.
 type keyedRun struct {
-	attempt         *onceAttempt
-	name, note      string
-	url             *url.URL // as the client has sent it
-	owner           string   // is stored with the response; may be empty
-	hasForgeryToken bool
-	isWebhook       bool
-	before          http.Header // the headers that outer middleware had set
-	response        *recorder   // records what the handler writes
-	returned        bool        // the handler has not panicked
-	panicReason     string
-	didNothing      bool // the handler has panicked with ErrRetryable
+	attempt     *onceAttempt
+	name, note  string
+	url         *url.URL // as the client has sent it
+	owner       string   // is stored with the response; may be empty
+	isWebhook   bool
+	before      http.Header // the headers that outer middleware had set
+	response    *recorder   // records what the handler writes
+	returned    bool        // the handler has not panicked
+	panicReason string
+	didNothing  bool // the handler has panicked with ErrRetryable
 }
 
 // handlerEnded ends the attempt when the handler exits, unless WrapServer will end it later.
@@ -890,8 +870,6 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 		}
 	}
 
-	// After a stale CSRF token, the page sends the same request with a new one.
-	mayHaveStaleToken := run.hasForgeryToken && (status == 400 || status == 422)
 	switch {
 	case stated == "retryable", run.didNothing && stated != "final":
 		return run.fail("retryable")
@@ -901,7 +879,7 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 		return run.unknown("a panic")
 	case stated == "final":
 		return run.complete(response)
-	case saysNothingDone(run.url, status, final.header, response.body), mayHaveStaleToken:
+	case saysNothingDone(run.url, status, final.header):
 		return run.fail("nothing_ran")
 	case status == 408 || status >= 500:
 		return run.unknown("status " + strconv.Itoa(status))
@@ -919,7 +897,7 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 // complete returns the call that stores a response.
 func (run *keyedRun) complete(response *recorder) func() error {
 	status := response.status
-	result := Fields{"status": status, "replaceable": isReplaceable(status, response.header)}
+	result := Fields{"status": status, "replaceable": isReplaceable(status)}
 	content := response.content(run.before, run.owner)
 	size := response.size
 	digest := response.digest.Sum(nil)
@@ -975,13 +953,16 @@ func keyHeader(r *http.Request) []string {
 	return r.Header.Values("X-Idempotency-Key")
 }
 
+const ignoreKeyHint = "A route such as a login needs the option tenure.IgnoreKey"
+
 // keyOf returns the key among the given values, or "" if the request has none and needs none.
 // The values come from the header or field named source.
 func keyOf(method, source string, given []string) (string, *refusal) {
 	if len(given) == 0 {
 		if method == "POST" || method == "PATCH" {
 			return "", refuse(400, "key-missing", "new-key",
-				"this request needs an idempotency key in `"+source+"`: a new random one, and the same for each retry")
+				"this request needs an idempotency key in `"+source+"`: a new random one, and the same for each retry. "+
+					ignoreKeyHint)
 		}
 		return "", nil
 	}
@@ -996,9 +977,11 @@ func keyOf(method, source string, given []string) (string, *refusal) {
 	return key, nil
 }
 
+// note describes a request in logs and lists. The path has no spaces, so that no part of it can
+// pass for a mark.
 func note(r *http.Request) string {
-	text := strconv.QuoteToASCII(r.Method + " " + r.URL.Path)
-	return text[1:min(len(text)-1, 256)]
+	text := strconv.QuoteToASCII(r.Method + " " + strings.ReplaceAll(r.URL.Path, " ", "%20"))
+	return truncate(text[1:len(text)-1], noteMax)
 }
 
 // refusal is the problem+json response that is sent when the handler does not run.
@@ -1025,9 +1008,15 @@ func (r *refusal) write(w http.ResponseWriter) {
 		w.Header().Set("Retry-After", strconv.Itoa(secondsRoundedUp))
 	}
 
+	// Stripe's SDKs take a response without the member `error` for a success.
+	stripeError := Fields{"type": "idempotency_error", "code": r.kind, "message": r.detail}
+	if r.status >= 500 {
+		stripeError["type"] = "api_error"
+	}
+
 	w.WriteHeader(r.status)
 	json.NewEncoder(w).Encode(Fields{"type": "urn:tenure:idempotency:" + r.kind,
-		"title": http.StatusText(r.status), "status": r.status, "detail": r.detail})
+		"title": http.StatusText(r.status), "status": r.status, "detail": r.detail, "error": stripeError})
 }
 
 // refusalOf returns the response for an error of begin.

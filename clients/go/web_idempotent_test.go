@@ -322,7 +322,6 @@ func TestAWebhookRunsUntilItGetsA2xx(t *testing.T) {
 			{"/", "7", 400, 400}, {"/", "7", 302, 302}, {"/", "7", 500, 500}, {"/", "7", 201, 201},
 			{"/", "7", 202, 201}, {"/?shop=2", "7", 202, 202}, {"/", "null", 200, 400}, {"/", `"undefined"`, 200, 400},
 			{"/", "1152921504606846976", 200, 200}, {"/", "1152921504606846977", 201, 201},
-			{"/webhooks/login", "7", 201, 201}, {"/webhooks/login", "7", 202, 201},
 		} {
 			event := fmt.Sprintf(`{"at": %d, "events": [{"id": %s}]}`, at, c.id)
 			request, got := httptest.NewRequest("POST", c.target, strings.NewReader(event)), httptest.NewRecorder()

@@ -568,51 +568,6 @@ func TestLimitsAreThoseOfTheGateUnlessTheyAreSet(t *testing.T) {
 	}
 }
 
-func TestLoginsAlwaysRunUnlessTheirRouteIsMarked(t *testing.T) {
-	t.Parallel()
-	var shared struct {
-		Logins []struct {
-			Path  string
-			Login bool
-		}
-	}
-	readExamples(t, &shared)
-	var runs atomic.Int32
-	url := serve(t, createOrder(&runs), protect(t))
-	for _, one := range shared.Logins {
-		if first, retry := post(t, url+one.Path, ""), post(t, url+one.Path, ""); (first.body != retry.body) != one.Login {
-			t.Error(one, first, retry)
-		}
-	}
-	routes := http.NewServeMux()
-	routes.Handle("POST /marked/login", protect(t)(createOrder(&runs)))
-	routes.Handle("/api/", protect(t)(createOrder(&runs)))
-	routes.Handle("/own/", protect(t, IgnoreKey(func(r *http.Request) bool { return r.URL.Path == "/own/session" }))(createOrder(&runs)))
-	url = serve(t, routes.ServeHTTP)
-	for path, isIgnored := range map[string]bool{"/marked/login": false, "/api/login": true, "/own/login": false, "/own/session": true} {
-		if first, retry := post(t, url+path, ""), post(t, url+path, ""); (first.body != retry.body) != isIgnored {
-			t.Error(path, first, retry)
-		}
-	}
-}
-
-func TestAStaleCSRFTokenFreesTheKey(t *testing.T) {
-	t.Parallel()
-	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
-		if r.FormValue("_csrf") == "old" {
-			w.WriteHeader(400)
-		}
-	}, protect(t))
-	for _, c := range []struct {
-		token  string
-		status int
-	}{{"old", 400}, {"new", 200}} {
-		if got := post(t, url, "a=1&_csrf="+c.token, "Content-Type", "application/x-www-form-urlencoded"); got.status != c.status {
-			t.Fatal(c, got)
-		}
-	}
-}
-
 func TestEveryAttemptGetsTheSameEffectKeyEvenBehindTwoMiddlewares(t *testing.T) {
 	t.Parallel()
 	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
@@ -640,39 +595,6 @@ func TestAKeyCanHaveTheOlderHeader(t *testing.T) {
 	}
 }
 
-func TestAfterARedirectToALoginPageAnotherRequestMayUseTheKey(t *testing.T) {
-	t.Parallel()
-	redirect := func(w http.ResponseWriter, r *http.Request) {
-		http.Redirect(w, r, r.Header.Get("Target"), http.StatusFound)
-	}
-	fail := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(504) }
-	settle := Settle(func(_ context.Context, attempt UnknownAttempt) (Verdict, error) {
-		header := http.Header{"Location": {attempt.Request.Header.Get("Target")}}
-		return WasDone(Response{Status: http.StatusFound, Header: header}), nil
-	})
-	urls := []string{serve(t, redirect, protect(t)) + "/handled", serve(t, fail, protect(t, settle)) + "/settled"}
-
-	for target, isLoginPage := range map[string]bool{
-		"/accounts/login/?next=/pay":         true,
-		"/users/Sign_In":                     true,
-		"https://login.shop.test/":           true,
-		"/orders/7?from=login":               false,
-		"/contracts/7/signing":               false,
-		"https://bank.test/3ds/authenticate": false,
-	} {
-		headers := []string{"Target", target, "Idempotency-Key", fmt.Sprintf("%x", target)}
-		for _, url := range urls {
-			post(t, url, "visa", headers...)
-			if replay := post(t, url, "visa", headers...); replay.header.Get("Idempotent-Replayed") != "true" {
-				t.Error(url, target, replay)
-			}
-			if changed := post(t, url, "amex", headers...); changed.is("mismatch") == isLoginPage {
-				t.Error(url, target, changed.status)
-			}
-		}
-	}
-}
-
 func TestAReplayHasTheNonceOfItsPage(t *testing.T) {
 	t.Parallel()
 	const policy = "Content-Security-Policy"
@@ -696,7 +618,7 @@ func TestAReplayHasTheNonceOfItsPage(t *testing.T) {
 	}
 }
 
-func TestARedirectIsStoredUnlessItLeadsToALoginOrChangesOnlyTheOrigin(t *testing.T) {
+func TestARedirectIsStoredUnlessItChangesOnlyTheOrigin(t *testing.T) {
 	t.Parallel()
 	var shared struct {
 		Redirects []struct {

@@ -3,7 +3,7 @@ package tenure
 import (
 	"context"
 	"io"
-	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -59,76 +59,67 @@ func TestAFunctionNamesTheServiceAndFindsTheKeysUnderThatName(t *testing.T) {
 	}
 }
 
-func TestAResponseIsWithheldUnderAnotherHostName(t *testing.T) {
+// Clients of version 0.2.0 read and write the header, and know no marks.
+func TestAResponseStoresItsOwnerInAHeaderThatNoClientGets(t *testing.T) {
 	t.Parallel()
-	client, log, runs := connect(t), new(strings.Builder), new(atomic.Int32)
-	client.log = slog.New(slog.NewTextHandler(log, nil))
-	handler := client.Idempotent(asCaller("7"), Service(t.Name()))(
-		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			w.Header().Set(ownerHeader, "host=b.example")
-			createOrder(runs)(w, r)
-		}))
+	forged := http.Header{ownerHeader: {"host=b.example"}}
+	settle := Settle(func(context.Context, UnknownAttempt) (Verdict, error) {
+		return WasDone(Response{Header: forged}), nil
+	})
+	handler := protect(t, settle)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		maps.Copy(w.Header(), forged)
+		w.WriteHeader(map[string]int{"/handled": 201, "/settled": 504}[r.URL.Path])
+	}))
 
-	first := postTo(handler, "http://a.example/", "invoice-1001")
-	other := postTo(handler, "http://b.example/", "invoice-1001")
-	again := postTo(handler, "http://A.example:8080/", "invoice-1001")
+	for _, path := range []string{"/handled", "/settled"} {
+		first, retry := postTo(handler, "http://a.example"+path, "7"), postTo(handler, "http://a.example"+path, "7")
 
-	isFinal := other.header.Get("Idempotency-Retry") == "ask" && other.header.Get("Retry-After") == ""
-	if other.status != 409 || !other.is("caller-unsure") || !isFinal || runs.Load() != 1 {
-		t.Error(other, runs.Load())
-	}
-	if again.body != first.body || first.header.Get(ownerHeader)+again.header.Get(ownerHeader) != "" {
-		t.Error(first, again)
-	}
-	if strings.Count(log.String(), "tenure.ServiceOf") != 1 {
-		t.Error(log)
+		var reply struct{ Record replay }
+		name := Fields{"scope": scopeOf(t.Name(), "ann", "POST", path), "key": "7"}
+		check(t, connect(t).Read(t.Context(), "idempotency:get", name, &reply))
+		sent := first.header.Get(ownerHeader) + retry.header.Get(ownerHeader)
+		if stored := reply.Record.header(ownerHeader); stored != "host=a.example" || sent != "" {
+			t.Errorf("%s has stored %q, and sent %q", path, stored, sent)
+		}
 	}
 }
 
-func TestARandomKeyIsReplayedUnderAnotherHostName(t *testing.T) {
+func TestAResponseWithoutMarksIsWithheldByItsHeader(t *testing.T) {
 	t.Parallel()
+	result := Fields{"status": 202, "headers": []Fields{{"name": "tenure-owner", "value": "host=a.example"}}}
+	record := Fields{"scope": t.Name() + " ann POST /", "key": "7", "result": result}
+	digest := fingerprint(httptest.NewRequest("POST", "/", nil), nil)
+	record["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": digest}
+	check(t, connect(t).Change(t.Context(), "idempotency:once", record, nil))
 	handler := protect(t)(createOrder(new(atomic.Int32)))
 
-	postTo(handler, "http://a.example/", randomKey)
-	retry := postTo(handler, "http://b.example/", randomKey)
+	own, other := postTo(handler, "http://a.example/", "7"), postTo(handler, "http://b.example/", "7")
 
-	if retry.body != "order 1" {
+	if own.status != 202 || !other.is("caller-unsure") {
+		t.Fatal(own, other)
+	}
+}
+
+func TestAPathCannotPassForAMark(t *testing.T) {
+	t.Parallel()
+	handler := protect(t, Retry)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(504) }))
+
+	postTo(handler, "/a%20owner:none", "7")
+	retry := postTo(handler, "/a%20owner:none", "7")
+
+	if retry.status != 504 {
 		t.Fatal(retry)
 	}
 }
 
-func TestAGuestGetsAReplayOnlyForARandomKey(t *testing.T) {
+func TestAGuestNeedsALongKeyAndRandomKeysNeedsAPattern(t *testing.T) {
 	t.Parallel()
-	runs := new(atomic.Int32)
-	handler := connect(t).Idempotent(asCaller("guest"), Service(t.Name()))(createOrder(runs))
+	handler := connect(t).Idempotent(asCaller("guest"), Service(t.Name()))(nil)
 
-	for key, want := range map[string][2]int{
-		"renewal-1": {400, 400}, "renewal-2027-01-05": {201, 409}, randomKey: {201, 201},
-	} {
-		first, retry := postTo(handler, "/", key), postTo(handler, "/", key)
-		if [2]int{first.status, retry.status} != want || retry.is("caller-unsure") != (want[1] == 409) {
-			t.Error(key, first, retry)
-		}
+	if got := postTo(handler, "/", "renewal-1"); !got.is("key-malformed") {
+		t.Error(got)
 	}
-	if runs.Load() != 2 {
-		t.Fatal(runs.Load())
-	}
-}
-
-func TestASettledResponseBelongsToTheRequestThatHasAsked(t *testing.T) {
-	t.Parallel()
-	settle := Settle(func(context.Context, UnknownAttempt) (Verdict, error) {
-		return WasDone(Response{Status: 201, Header: http.Header{ownerHeader: {"host=b.example"}}}), nil
-	})
-	handler := protect(t, settle)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(504) }))
-	postTo(handler, "http://a.example/", "order-1")
-
-	settled := postTo(handler, "http://a.example/", "order-1")
-	other := postTo(handler, "http://b.example/", "order-1")
-
-	if settled.status != 201 || !other.is("caller-unsure") {
-		t.Fatal(settled, other)
-	}
+	wants(t, errorOf(middlewareOptions([]IdempotentOption{Service("shop"), RandomKeys(nil)})), ErrInvalid)
 }
 
 func TestTheQueryOfAWebhookIsStoredOnlyAsADigest(t *testing.T) {

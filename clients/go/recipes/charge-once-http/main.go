@@ -1,7 +1,8 @@
 // An endpoint that charges once, however often a phone repeats its request.
 //
 //	go run . 127.0.0.1:8080 &
-//	curl -d '' -H 'X-User: ann' -H 'Idempotency-Key: 8f14e45f' 127.0.0.1:8080/orders/43
+//	curl -d '' -H 'X-User: ann' -H 'Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60' \
+//		127.0.0.1:8080/orders/43
 //
 // If it is killed during a charge, the next retry asks the provider for the receipt, and gets 409
 // until that is known. The provider gets the effect key and not the customer's key, because two
