@@ -5,9 +5,8 @@ package tenure
 // An error's methods are foreign code: they may panic, as those of a nil pointer usually do, or
 // wrap in a circle. So every error passes through readable before anything else looks at it.
 //
-// "Nothing was done" and a stored failure need a positive sign: a public type or status, or the
-// program's own declaration. Messages and unexported fields mostly cast doubt on such a sign. A
-// library may rename them, so a refusal is doubted after any hint of a status or a retry.
+// "Nothing was done" and a stored failure need a positive sign: one of a few known types, or the
+// program's own declaration. Messages and unexported fields only cast doubt on such a sign.
 
 import (
 	"cmp"
@@ -89,54 +88,30 @@ func panicText(value any) string {
 var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
 	`connection reset|broken pipe|giving up after`)
 
-// tries matches the message of a wrapper that may have retried, and singleTry one that has counted
-// only one try.
-var (
-	tries     = regexp.MustCompile(`(?i)(^|\s)((attempts|tries|retries)\b|attempt\(s\)|retried \d|after 1 retry)`)
-	singleTry = regexp.MustCompile(`(?i)\b1 (failed )?(attempt|tries)|\b(attempts|tries)[,:= ]+1\b|\b0 retries`)
-)
-
-// These match the names of the fields that count all tries, and those after the first.
-var (
-	triesName   = regexp.MustCompile(`^(num)?(attempts?|tries)(count)?$`)
-	retriesName = regexp.MustCompile(`^(num)?(retry|retries)(count)?$`)
-)
-
-// countsSeveralTries reports whether a field of an error shows that the call was repeated.
-func countsSeveralTries(err error) bool {
-	for name, field := range fieldsIn(reflect.ValueOf(err)) {
-		count := integerIn(field)
-		if (count > 1 && triesName.MatchString(name)) || (count > 0 && retriesName.MatchString(name)) {
-			return true
-		}
+// isRefusal reports whether an error is known to come from a single call that did nothing. It looks
+// at no cause: whatever has wrapped a refusal may have sent an earlier request, as net/http does.
+func isRefusal(err error) bool {
+	switch err := err.(type) {
+	case *net.DNSError, unsentMailError:
+		return true
+	case *net.OpError:
+		return err.Op == "dial" || err.Op == "proxyconnect"
 	}
 	return false
 }
 
-// showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
+// nothingWasDone reports whether all causes of an error are marked with ErrRetryable or Snooze.
 // errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
-func showsNoEffect(err error, orRefused bool) bool {
+func nothingWasDone(err error) bool {
 	left := causesMax
-	var shows func(error, bool) bool
-	shows = func(err error, isRateLimited bool) bool {
+	var isMarked func(error) bool
+	isMarked = func(err error) bool {
 		if left--; left < 0 || isNil(err) {
 			return false
 		}
-		switch err := err.(type) {
-		case *failure, *RefusedError, *FailedError, releasedError:
+		switch err.(type) {
+		case *failure, *RefusedError, *FailedError, releasedError, *net.DNSError, *net.OpError, unsentMailError:
 			return false
-		case *net.DNSError:
-			return orRefused
-		case *net.OpError:
-			return orRefused && (err.Op == "dial" || err.Op == "proxyconnect")
-		case unsentMailError:
-			return orRefused
-		case *url.Error:
-			// If a reused connection breaks, net/http dials again to repeat a GET, or any request with
-			// an Idempotency-Key. Its error shows neither that header nor the first try.
-			if orRefused {
-				return nothingWasDone(err.Err)
-			}
 		}
 
 		causes := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil)
@@ -146,33 +121,21 @@ func showsNoEffect(err error, orRefused bool) bool {
 		}
 
 		// In a group such as errors.Join, the marker speaks only for itself.
-		isMarked := slices.ContainsFunc(causes, isMarker) && (len(causes) == 1 || isFrom("fmt", err))
-		if isMarker(err) || isMarked {
+		wrapsMarker := slices.ContainsFunc(causes, isMarker) && (len(causes) == 1 || isFrom("fmt", err))
+		if isMarker(err) || wrapsMarker {
 			return true
-		}
-		if orRefused && (mayHideStatusUnderAnyName(err) || countsSeveralTries(err)) {
-			return false
-		}
-
-		// A 429 often wraps the provider's own description of it.
-		isRateLimited = isRateLimited || orRefused && status == http.StatusTooManyRequests
-		if len(causes) == 0 && (!isRateLimited || os.IsTimeout(err)) {
-			return false
 		}
 
 		ownText := fmt.Sprint(err)
 		for _, cause := range causes {
-			if !shows(cause, isRateLimited) {
+			if !isMarked(cause) {
 				return false
 			}
 			ownText = strings.Replace(ownText, fmt.Sprint(cause), "", 1)
 		}
-
-		mentionsRetries := tries.MatchString(ownText) && !singleTry.MatchString(ownText)
-		mayHaveRetried := orRefused && status == 0 && len(causes) > 0 && mentionsRetries
-		return !mayHaveRetried && !earlierTry.MatchString(ownText)
+		return len(causes) > 0 && !earlierTry.MatchString(ownText)
 	}
-	return accepts(func(err error) bool { return shows(err, false) }, err)
+	return accepts(isMarked, err)
 }
 
 // transportErrors stand for the types that mean a failed connection or an unreadable response.
@@ -330,31 +293,11 @@ func mayHideStatus(err error, expected int) bool {
 		statuses = append(statuses, fieldsNamed(response, statusName)...)
 	}
 
-	return statusOf(err) == 0 && hasHiddenStatus(statuses, expected)
-}
-
-// mayHideStatusUnderAnyName is like mayHideStatus for the status 429, but trusts no name. An amount
-// may then make an outcome unknown, but no renamed field lets work run again.
-func mayHideStatusUnderAnyName(err error) bool {
-	var fields []reflect.Value
-	for _, field := range fieldsIn(reflect.ValueOf(err)) {
-		fields = append(fields, field)
-		if field.Type().Implements(ErrorType[error]()) { // a cause is judged by itself
-			continue
-		}
-		for _, inner := range fieldsIn(field) { // such as those of a response
-			fields = append(fields, inner)
-		}
-	}
-
-	return statusOf(err) == 0 && hasHiddenStatus(fields, http.StatusTooManyRequests)
-}
-
-func hasHiddenStatus(fields []reflect.Value, expected int) bool {
-	return slices.ContainsFunc(fields, func(field reflect.Value) bool {
+	isUnexpected := func(field reflect.Value) bool {
 		status := integerIn(field)
 		return !field.CanInterface() && status >= 300 && status < 600 && status != expected
-	})
+	}
+	return statusOf(err) == 0 && slices.ContainsFunc(statuses, isUnexpected)
 }
 
 // flatten returns an error and everything that it wraps, the outermost first.

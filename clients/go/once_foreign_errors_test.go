@@ -1,9 +1,11 @@
 package tenure
 
 import (
-	"fmt"
+	stdlog "log"
+	"log/slog"
 	"net"
 	"net/http"
+	"strings"
 	"syscall"
 	"testing"
 )
@@ -38,22 +40,22 @@ type grpcStatus string
 
 func (s grpcStatus) Code() string { return string(s) }
 
-func TestChangedInternalsDoNotShowThatNothingWasDone(t *testing.T) {
+// This test is not parallel, because it replaces the default logger.
+func TestTheLogSaysOnceHowToClaimThatNothingWasDone(t *testing.T) {
+	var log strings.Builder
+	defer slog.SetDefault(slog.Default())
+	defer stdlog.SetFlags(stdlog.Flags())
+	defer stdlog.SetOutput(stdlog.Writer())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	unprovenTypes.Clear()
 	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
-	wants(t, RetryableIfRefused(renamedError{error: refused}), ErrRetryable)
 
-	for _, err := range []error{
-		renamedError{error: refused, sc: 504},
-		renamedError{error: refused, raw: &http.Response{StatusCode: 303}},
-		renamedError{error: errProbe, sc: 429},
-		fmt.Errorf("stopped after 3 attempt(s): %w", refused),
-		fmt.Errorf("no retries left: %w", refused),
-		detailedError{error: refused, areaCode: 502},
-		&net.OpError{Op: "connect", Err: syscall.ECONNREFUSED},
-	} {
-		if nothingWasDone(RetryableIfRefused(err)) {
-			t.Errorf("%#v lets the work run again", err)
-		}
+	for _, err := range []error{nil, refused, ErrRetryable, renamedError{error: refused}, renamedError{error: errProbe}} {
+		RetryableIfRefused(err)
+	}
+
+	if strings.Count(log.String(), "tenure.ErrRetryable") != 1 {
+		t.Fatal(&log)
 	}
 }
 
@@ -89,43 +91,6 @@ func TestANumberInADeclineIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
 		err.error = errProbe
 		if got := o.doubtInRepeat(err) == ""; got != want {
 			t.Errorf("as a decline, %#v gives %v", err, got)
-		}
-	}
-}
-
-func TestAMentionOfRetriesCastsDoubtOnARefusal(t *testing.T) {
-	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
-
-	for text, want := range map[string]bool{
-		"charge failed, will be retried":         true,
-		"failed after 1 attempts":                true,
-		"failed after 0 retries":                 true,
-		"exceeded maximum number of attempts, 1": true,
-		"exceeded maximum number of attempts, 3": false,
-		"failed after 2 attempts":                false,
-		"failed after 11 tries":                  false,
-		"failed after 1 retry":                   false,
-	} {
-		err := fmt.Errorf("%s: %w", text, refused)
-		if got := nothingWasDone(RetryableIfRefused(err)); got != want {
-			t.Errorf("%q gives %v", text, got)
-		}
-	}
-}
-
-// countingError counts the tries of a call, and does not mention them in its message.
-type countingError struct {
-	error
-	Attempts, retryCount int
-}
-
-func (e countingError) Unwrap() error { return e.error }
-
-func TestACountOfSeveralTriesCastsDoubtOnARefusal(t *testing.T) {
-	for err, want := range map[countingError]bool{{Attempts: 1}: true, {Attempts: 2}: false, {retryCount: 1}: false} {
-		err.error = &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
-		if got := nothingWasDone(RetryableIfRefused(err)); got != want {
-			t.Errorf("%#v gives %v", err, got)
 		}
 	}
 }

@@ -5,10 +5,13 @@ package tenure
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"path/filepath"
+	"reflect"
 	"runtime"
 	"runtime/debug"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -27,28 +30,39 @@ type releasedError struct{ error }
 func (r releasedError) Unwrap() error { return r.error }
 
 // RetryableIfRefused adds ErrRetryable to an error that shows that a call was refused:
-//   - a failed dial or DNS lookup, except in a call to Tenure or of an http.Client;
-//   - the HTTP status 429, in a field or method StatusCode or HTTPStatusCode, or in a field Status
-//     or Response;
+//   - the error of a failed dial or DNS lookup, exactly as the package net returns it;
 //   - an error of [SendMail] for a mail that was not sent, whatever the code of the reply. A reply
 //     that smtp.SendMail returns proves nothing, because it may be the reply to QUIT.
 //
-// If errors are joined, this must hold for all of them. Other errors and nil are returned
-// unchanged.
+// Other errors and nil are returned unchanged, even if they wrap a refusal or have the status 429,
+// because a library may have sent an earlier request. The first such error of each type is logged
+// with slog.Default. If you know that nothing was done, wrap ErrRetryable yourself.
 //
-// An http.Client repeats some requests by itself: a GET, HEAD, OPTIONS or TRACE, and any request with
-// the header Idempotency-Key or X-Idempotency-Key. Its *url.Error does not show that, and so proves
-// nothing. For any other request that follows no redirects, pass the Err of that error instead.
+// An http.Client follows redirects, and repeats some requests by itself: a GET, HEAD, OPTIONS or
+// TRACE, and any request with the header Idempotency-Key or X-Idempotency-Key. Its *url.Error shows
+// neither, and so proves nothing. For any other request that follows no redirects, pass the Err of
+// that error instead.
 //
-// Use it only for the call that has the work's first effect. If a library retries or follows
-// redirects, its last error says nothing about its earlier requests. For the same reason, never
-// retry the call inside the work, unless you return the errors of all tries with errors.Join.
+// Use it only for the call that has the work's first effect, and turn off the retries of a library
+// that returns the errors of net unwrapped. Never retry the call inside the work, unless you pass
+// the error of each try through this function, and return them all with errors.Join.
 func RetryableIfRefused(err error) error {
-	if showsNoEffect(readable(err), true) {
+	safe := readable(err)
+	if isRefusal(safe) {
 		return fmt.Errorf("%w: %w", ErrRetryable, err)
+	}
+
+	if err != nil && !nothingWasDone(safe) {
+		if _, isLogged := unprovenTypes.LoadOrStore(reflect.TypeOf(err), true); !isLogged {
+			slog.Warn("tenure: RetryableIfRefused cannot tell from this error that nothing was done. If you know that, "+
+				`return fmt.Errorf("%w: %w", tenure.ErrRetryable, err)`, "type", fmt.Sprintf("%T", err))
+		}
 	}
 	return err
 }
+
+// unprovenTypes is the set of error types that RetryableIfRefused has logged.
+var unprovenTypes sync.Map
 
 // RetryableAfter adds ErrRetryable to an error, which may be nil, and sets the pause before the
 // job's next attempt: at most 366 days. If the delay is negative, the queue decides.
@@ -150,9 +164,6 @@ func (v verdict) Error() string {
 	}
 	return v.error.Error()
 }
-
-// nothingWasDone reports whether the user's work has returned ErrRetryable or Snooze.
-func nothingWasDone(err error) bool { return showsNoEffect(err, false) }
 
 func isMarker(err error) bool {
 	_, isSnooze := err.(*snoozeError)

@@ -56,10 +56,13 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 			statusError{refused, 504}, statusError{timeout, 429}, statusError{fmt.Errorf("%w", ErrUnknown), 429},
 			responseError{&http.Response{StatusCode: 429, Request: &http.Request{Response: &http.Response{StatusCode: 303}}}},
 			errors.Join(timeout, refused), errors.Join(timeout, ErrRetryable),
-			&textproto.Error{Code: 451}, fmt.Errorf("%v, then %w", timeout, refused)},
-		nil: {refused, retryable, ErrRetryable, errors.Join(refused, retryable), &net.DNSError{IsTimeout: true},
+			&textproto.Error{Code: 451}, fmt.Errorf("%v, then %w", timeout, refused),
+			// An SDK may have sent an earlier request, whatever it wraps and says.
+			fmt.Errorf("charge: %w", refused), renamedError{error: refused}, errors.Join(refused, refused),
+			&stripeError{429}, statusError{errors.New("slow down"), 429}, responseError{&http.Response{StatusCode: 429}}},
+		nil: {refused, retryable, ErrRetryable, errors.Join(RetryableIfRefused(refused), retryable), &net.DNSError{IsTimeout: true},
 			RetryableAfter(time.Hour, timeout), &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded},
-			&stripeError{429}, statusError{errors.New("slow down"), 429}, responseError{&http.Response{StatusCode: 429}},
+			fmt.Errorf("%w: %w", ErrRetryable, &stripeError{429}),
 			fmt.Errorf("%w: %v", ErrRetryable, timeout), fmt.Errorf("%w: %w", ErrRetryable, nested)},
 	} {
 		for i, cause := range causes {
@@ -99,6 +102,21 @@ func TestARefusedConnectionProvesNothingAfterNetHTTPHasRepeatedTheRequest(t *tes
 	}
 	if nothingWasDone(RetryableIfRefused(err)) {
 		t.Fatal("the credit would be booked again")
+	}
+}
+
+func TestARefusedConnectionProvesNothingAfterARedirect(t *testing.T) {
+	t.Parallel()
+	provider := httptest.NewServer(http.RedirectHandler("http://"+nowhere, http.StatusSeeOther))
+	defer provider.Close()
+
+	_, err := provider.Client().Post(provider.URL, "", nil)
+
+	if failed, ok := errors.AsType[*net.OpError](err); !ok || failed.Op != "dial" {
+		t.Fatal(err)
+	}
+	if nothingWasDone(RetryableIfRefused(err)) {
+		t.Fatal("the request would be sent again")
 	}
 }
 

@@ -491,6 +491,10 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 				if failed, isFromClient := err.(*url.Error); isFromClient {
 					err = failed.Err
 				}
+				// No error of the standard library has a status, so the program judges that itself.
+				if status == http.StatusTooManyRequests {
+					err = fmt.Errorf("%w: %w", tenure.ErrRetryable, err)
+				}
 				err = tenure.RetryableIfRefused(err)
 			}
 			switch {

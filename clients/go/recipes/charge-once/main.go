@@ -24,8 +24,7 @@ func main() {
 		log.Fatal(err)
 	}
 	charge := func(_ context.Context, attempt tenure.Attempt) (string, error) {
-		receipt, err := world.Charge(attempt.EffectKey, os.Args[1])
-		return receipt, tenure.RetryableIfRefused(err)
+		return world.Charge(attempt.EffectKey, os.Args[1])
 	}
 	done, err := client.Once(context.Background(), tenure.Effect{"order": os.Args[1]}, charge, tenure.Scope("charge"),
 		tenure.Settle(askProvider), tenure.Wait(time.Minute))

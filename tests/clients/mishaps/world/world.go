@@ -4,9 +4,12 @@ package world
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"os"
+
+	"tenure"
 )
 
 var ErrDeclined = errors.New("the card was declined")
@@ -17,8 +20,12 @@ func Report(key, day string) error          { return ChargeIdempotently(context.
 func Think()                                { Report("", "") }
 func Sales() int                            { return 1 }
 
+// Mail states that a 429 did nothing, which tenure.RetryableIfRefused cannot know.
 func Mail(string) error {
 	_, err := call(context.Background(), "mail")
+	if errors.Is(err, statusError{http.StatusTooManyRequests}) {
+		return fmt.Errorf("%w: %w", tenure.ErrRetryable, err)
+	}
 	return err
 }
 
