@@ -1,8 +1,8 @@
 // An endpoint that charges once, however often an app repeats its request.
 //
 //     node charge-once.js &
-//     curl localhost:8000/charges -H 'user: ann' -H 'Idempotency-Key: order-1' \
-//       -H 'Content-Type: application/json' -d '{"card": "4242"}'
+//     curl localhost:8000/charges -H 'user: ann' -H 'Content-Type: application/json' \
+//       -H 'Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60' -d '{"card": "4242"}'
 //
 // If it is killed during a charge, the next retry asks the provider for the receipt, and gets 409
 // until that is known. The provider gets the effect key and not the customer's key, because two

@@ -4,17 +4,15 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
+import { isRandom, ownerOf } from "../src/web/owners.js";
 import {
   DEFAULTS,
   eventAddress,
   fingerprint,
   isGuest,
   isGuestKey,
-  isLogin,
   isPlaceholder,
-  isRandom,
   keyIn,
-  ownerOf,
   publicUrl,
   scopeOf,
 } from "../src/web/rules.js";
@@ -58,7 +56,6 @@ test("the URL of a request is the one that the first proxy has received", () => 
   assert.equal(publicUrl({ host: "shop.example" }, true, "/"), "https://shop.example/");
 });
 
-test("logins and limits are the same as at the gate", () => {
-  for (const { path, login } of shared.logins) assert.equal(isLogin(path), login, path);
+test("the limits are the same as at the gate", () => {
   assert.deepEqual(DEFAULTS, shared.defaults);
 });

@@ -1,7 +1,6 @@
 // The middleware in Express 4 and 5, Fastify 4 and 5, and `node:http`.
 
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createReadStream, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import http from "node:http";
@@ -510,19 +509,19 @@ for (const [name, express] of Object.entries(EXPRESS)) {
       assert.deepEqual(await summaries(`${url}/login`), ["201", "201 replayed"]);
     });
 
-    test("logins always run, unless the middleware is on their own route", async () => {
-      const app = express()
-        .post("/marked/login", idempotent(), created)
-        .use("/mounted/login", idempotent(), created)
-        .post("/login", (_request, _response, next) => next())
-        .use(idempotent())
-        .post("/twice", idempotent({ service: `shop-${services - 1}` }), created)
-        .use(created);
-      const url = await listen(app);
-      assert.deepEqual(await summaries(`${url}/login`), ["201", "201"]);
-      for (const path of ["/marked/login", "/mounted/login", "/orders", "/twice"]) {
-        assert.deepEqual(await summaries(url + path), ["201", "201 replayed"], path);
-      }
+    test("the middleware may be on both the application and the route", async () => {
+      const app = express().use(idempotent({ service: name }));
+      const url = await listen(app.post("/twice", idempotent({ service: name }), created));
+      assert.deepEqual(await summaries(`${url}/twice`), ["201", "201 replayed"]);
+    });
+
+    test("the replay of a 4xx is logged once for all paths of its route", async () => {
+      const route = `/${name.replace(" ", "-")}/:id`;
+      const url = await listen(express().post(route, idempotent(), (_, response) => void response.sendStatus(404)));
+
+      for (const id of ["1", "2"]) await summaries(url + route.replace(":id", id));
+
+      assert.equal(warningsOf(`POST ${route}`).length, 1);
     });
   });
 }
@@ -666,20 +665,6 @@ for (const [name, fastify] of Object.entries(FASTIFY)) {
       shop.post("/", { preHandler: idempotent() }, async () => Readable.from(events()));
       assert.deepEqual(await summaries(await start(shop)), ["broken", "409 needs-reconcile"]);
     });
-
-    test("logins always run, unless the hook is on their own route", async () => {
-      const shop = fastify();
-      shop.post("/marked/login", { preHandler: idempotent() }, async () => "welcome");
-      shop.register(async (api) => {
-        api.addHook("preHandler", idempotent());
-        api.post("/:name", async () => "welcome");
-      });
-      const url = await start(shop);
-      assert.deepEqual(await summaries(`${url}/login`), ["200", "200"]);
-      for (const path of ["/marked/login", "/orders"]) {
-        assert.deepEqual(await summaries(url + path), ["200", "200 replayed"]);
-      }
-    });
   });
 }
 
@@ -712,11 +697,9 @@ describe("node:http", { concurrency: true }, () => {
       const given = { status, outcome, pause: retry_after, text: body };
       assert.deepEqual(await summaries(`${url}/${at}`, undefined, given), [`${status}`, retry], inspect(given));
     }
-    // A refused request with a CSRF token frees its key, because the token may have been stale.
-    assert.deepEqual(await summaries(url, ["a=1&_csrf=old", "a=1&_csrf=new"], { status: 422 }), ["422", "422"]);
   });
 
-  test("a 307 or 308 is stored, unless it leads to a login, or changes only the scheme or the host", async () => {
+  test("a 307 or 308 is stored, unless it changes only the scheme or the host", async () => {
     for (const { url, status, location, is } of shared.redirects) {
       const shop = await protect((_, response) => response.writeHead(status, { location }).end());
       const { protocol, host, pathname, search } = new URL(url);
@@ -735,52 +718,9 @@ describe("node:http", { concurrency: true }, () => {
     assert.deepEqual(await summaries(url, Array(4).fill("{}")), ["504", "409", "409", "409 replayed"]);
   });
 
-  test("Tenure's refusal frees the key even if the service compresses it", async () => {
-    const refusal = gzipSync('{"type":"urn:tenure:idempotency:in-flight"}');
-    const url = await protect((_, response) => response.writeHead(409, { "content-encoding": "gzip" }).end(refusal));
-
-    assert.deepEqual(await summaries(url), ["409", "409"]);
-  });
-
-  test("a response is withheld under another host name, unless its key is random", async () => {
-    let runs = 0;
-    const url = await protect((_, response) => response.setHeader("Tenure-Owner", "host=b.example").end(`${++runs}`));
-    const ask = (host: string, key: string) => post(`${url}/invoices`, "{}", { host, "idempotency-key": key });
-
-    const first = await ask("a.example", "invoice-1001");
-    const other = await ask("b.example", "invoice-1001");
-    const again = await ask("A.example:8080", "invoice-1001");
-
-    assert.deepEqual([other.summary, again.summary, runs], ["409 caller-unsure", "200 replayed", 1]);
-    assert.deepEqual([other.headers["idempotency-retry"], other.headers["retry-after"]], ["ask", undefined]);
-    assert.deepEqual([first.headers["tenure-owner"], again.headers["tenure-owner"]], [undefined, undefined]);
-    assert.equal(warningsOf("POST /invoices").length, 1);
-    assert.match(`${warningsOf("POST /invoices")}`, /`caller`.*`service`/);
-
-    const key = randomUUID();
-    await ask("a.example", key);
-    assert.deepEqual([(await ask("b.example", key)).summary, runs], ["200 replayed", 2]);
-  });
-
-  test("a guest gets a replay only for a random key", async () => {
-    let runs = 0;
-    const url = await protect((_, response) => response.end(`${++runs}`));
-    const asGuest = (key: string) => summaries(`${url}/renewals`, undefined, { user: "guest", "idempotency-key": key });
-
-    assert.deepEqual(await asGuest("renewal-1"), ["400 key-malformed", "400 key-malformed"]);
-    assert.deepEqual(await asGuest("renewal-2027-01-05"), ["200", "409 caller-unsure"]);
-    assert.deepEqual(await asGuest(randomUUID()), ["200", "200 replayed"]);
-    assert.equal(runs, 2);
-    assert.match(`${warningsOf("POST /renewals")}`, /`caller`/);
-  });
-
-  test("a settled response belongs to the request that has asked", async () => {
-    const result = { status: 201, headers: { "Tenure-Owner": "host=b.example" } };
-    const settle = () => ({ outcome: "done" as const, result });
-    const url = await protect((_, response) => response.writeHead(504).end(), { settle });
-
-    assert.deepEqual(await summaries(url, undefined, { host: "a.example" }), ["504", "201 replayed"]);
-    assert.equal((await post(url, "{}", { host: "b.example" })).summary, "409 caller-unsure");
+  test("no client gets the header that names an owner", async () => {
+    const url = await protect((_, response) => response.setHeader("Tenure-Owner", "host=b.example").end());
+    for (const { headers } of [await post(url), await post(url)]) assert.equal(headers["tenure-owner"], undefined);
   });
 
   test("a function can name the service of each request, and finds the keys under that name", async () => {
@@ -793,12 +733,6 @@ describe("node:http", { concurrency: true }, () => {
     assert.equal((await post(url, "{}", { tenant: "a.example" })).text, granted.effect_key);
     assert.deepEqual(await summaries(url, undefined, { tenant: "b.example" }), ["200", "200 replayed"]);
     for (const given of [{}, { tenant: "" }]) assert.equal((await post(url, "{}", given)).summary, "500 failed");
-  });
-
-  test("after a redirect to a login page, the key is free for another request", async () => {
-    const url = await protect(({ url }, response) => response.writeHead(302, { location: url }).end());
-    assert.deepEqual(await summaries(`${url}/login/page`, ["1", "2"]), ["302", "302"]);
-    assert.deepEqual(await summaries(`${url}/receipt`, ["1", "2"]), ["302", "422 mismatch"]);
   });
 
   test("a commit that fails after the status was written is an unknown outcome", async () => {
@@ -945,9 +879,7 @@ test("a webhook can have its id in a header, and a final error", async () => {
   const url = await listen((request, response) => {
     events(request, response, () => response.writeHead(410, { "idempotency-outcome": "final" }).end());
   });
-  for (const path of ["/", "/webhooks/login"]) {
-    assert.deepEqual(await summaries(url + path, ["1", "2"], { "x-delivery": 7 }), ["410", "410 replayed"]);
-  }
+  assert.deepEqual(await summaries(url, ["1", "2"], { "x-delivery": 7 }), ["410", "410 replayed"]);
   assert.deepEqual(await summaries(url, ["1"]), ["400 key-missing"]);
   assert.throws(() => idempotent({ profile: "webhook", onUnknown: "ask" }), InvalidError);
   assert.throws(() => idempotent({ profile: "hook" as any }), InvalidError);

@@ -60,6 +60,7 @@ export interface Replay {
   unconfirmed: boolean;
   finished_ms: string;
   first_seen_ms: string;
+  note: string;
 }
 
 /** Another caller's running attempt. */

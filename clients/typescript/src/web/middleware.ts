@@ -1,9 +1,9 @@
 // Idempotency keys for web services: middleware for Express and `node:http`, a hook for Fastify.
 //
 // A request runs once per key, service, caller, method and path, in all processes that use the
-// same Tenure. The rules are those of the gate (`rules.ts`). Like the gate, the middleware
-// compares the bytes that the client sent and stores the bytes that the client received, wherever
-// it is among other middleware (`intercept.ts`, `recorder.ts`). `respond.ts` replays them.
+// same Tenure. The rules are those of the gate (`rules.ts`, `owners.ts`). Like the gate, the
+// middleware compares the bytes that the client sent and stores the bytes that the client received,
+// wherever it is among other middleware (`intercept.ts`, `recorder.ts`). `respond.ts` replays them.
 //
 // After a crash, an error of the route or a 5xx, the request may have had an effect.
 // So it does not run again: retries get a 409 until the `settle` function or a person has decided.
@@ -15,8 +15,7 @@ import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:ht
 import { inspect, types } from "node:util";
 
 import { BegunWork } from "../once/begun-work.js";
-import { Attempt, ATTEMPT_TTL_MS, begin, type Replay } from "../once/record.js";
-import { headerOf } from "../once/results.js";
+import { Attempt, ATTEMPT_TTL_MS, begin } from "../once/record.js";
 import {
   isUndecided,
   type SettleHook,
@@ -32,6 +31,7 @@ import { type OutageLimit, outsideWork } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import {
+  ConflictError,
   InFlightError,
   InvalidError,
   MismatchError,
@@ -41,6 +41,7 @@ import {
   TenureError,
   warn,
 } from "../transport/errors.js";
+import { Hints } from "./hints.js";
 import {
   BodyIncompleteError,
   bodyOf,
@@ -49,6 +50,7 @@ import {
   KEY_HEADERS,
   SAFE_METHODS,
 } from "./intercept.js";
+import { claimOf, differingMark, isRandom, type KeyClaim, noteWithMarks, wholeKeyPattern } from "./owners.js";
 import { isReplaceable, Recorder, withOwner } from "./recorder.js";
 import { type FixedResponse, replayOf, respond } from "./respond.js";
 import { watchExpress, watchFastify } from "./route-errors.js";
@@ -57,15 +59,10 @@ import {
   eventAddress,
   fieldIn,
   fingerprint,
-  hasForgeryToken,
   isGuest,
   isGuestKey,
-  isLogin,
   isPlaceholder,
-  isRandom,
   keyIn,
-  OWNER_HEADER,
-  ownerOf,
   publicUrl,
   scopeOf,
 } from "./rules.js";
@@ -97,10 +94,16 @@ export interface IdempotentOptions<Request = any> {
   /** Whether a POST or PATCH without a key gets a 400. Otherwise it just runs. Default: true. */
   required?: boolean | undefined;
   /**
-   * Returns true for requests that always run, even with a key. Default: logins such as `/login`
-   * and `/oauth/token`, unless the middleware was added to that very route or is for webhooks.
+   * Returns true for requests that always run, even with a key. Use it for a login, whose response
+   * is secret, and whose retry needs a new cookie. By default, no request is ignored.
    */
   ignoreKey?: ((request: Request) => boolean) | undefined;
+  /**
+   * A key is random if all of it matches this pattern, such as `/[\w-]{21}/` for nanoids. A UUID of
+   * version 4 or 7 is always random. Only a random key is replayed to a guest, or under another
+   * host name, so the pattern must not match a hash, or any key that two customers could choose.
+   */
+  randomKeys?: RegExp | undefined;
   /** The largest body of a request with a key, in bytes. Default: 16 MiB. */
   maxBody?: number | undefined;
   /** How long a response is stored, or `Infinity`. Default: 24 h. */
@@ -138,6 +141,7 @@ export const IDEMPOTENT_OPTIONS: KnownOptions<IdempotentOptions> = {
   key: "other",
   required: "boolean",
   ignoreKey: "function",
+  randomKeys: "other",
   maxBody: "other",
   retention: "other",
   keyRetention: "other",
@@ -175,8 +179,9 @@ const SETTLE_AGAIN_MS = 30_000;
 /** Clients and proxies of web services often give up after 30 s. */
 const REQUEST_WAIT_MS = 20_000;
 const RETENTION_MIN_MS = 60_000;
-/** How much of a request's method and path is shown in the list of records. */
+/** How much of a request's method and path is in its note. That leaves room for the marks. */
 const NOTE_MAX = 80;
+const IGNORE_KEY_HINT = "A route such as a login needs the option `ignoreKey`";
 
 /** A refusal by this middleware, sent as problem+json. */
 interface RefusalDetails {
@@ -188,6 +193,15 @@ interface RefusalDetails {
   retryAfterMs?: number | undefined;
 }
 
+const MISMATCH: RefusalDetails = {
+  status: 422,
+  type: "mismatch",
+  detail:
+    "the key was first used for another request. Use a new key for a new request. If this is a " +
+    "retry, something in it has changed: with a new key, the work may be done twice",
+  retry: "ask",
+};
+
 /** The validated options of one middleware. */
 interface Config<Request> {
   calls: Calls;
@@ -195,6 +209,9 @@ interface Config<Request> {
   service: NonNullable<IdempotentOptions<Request>["service"]>;
   settle: IdempotentOptions<Request>["settle"];
   isWebhook: boolean;
+  /** Matches only whole keys. */
+  randomKeys: RegExp | undefined;
+  hints: Hints;
   maxBody: number;
   waitMs: number;
   /** The fields of each begin call. */
@@ -273,9 +290,8 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
   interceptRequests(config.maxBody, { hasCustomKey: config.options.key !== undefined });
 
   // This function is not `async`, because Fastify rejects an async hook that takes a callback.
-  const middleware: Middleware<Request> = (request, reply, next) => {
-    const isAddedToRoute = () => isOnRoute(middleware, request, next);
-    void outsideWork(() => admit(config, request, reply, isAddedToRoute))
+  return (request, reply, next) => {
+    void outsideWork(() => admit(config, request, reply))
       .catch((error: unknown) => problemOf(refusalOf(error, config.maxBody)))
       .then((decision) => {
         if (decision === "run") return void runRoute(request, next);
@@ -285,7 +301,6 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
         respond(reply, rawOf(reply), decision);
       });
   };
-  return middleware;
 }
 
 /** Adds the options that `profile` implies. */
@@ -298,9 +313,7 @@ function withProfile<Request>(options: IdempotentOptions<Request>): IdempotentOp
     throw new InvalidError('onUnknown: remove it, because with profile "webhook" the next delivery always runs');
   }
 
-  options = { ...options, profile: "webhook", caller: options.caller ?? (() => "webhook"), onUnknown: "retry" };
-  options.ignoreKey ??= () => false;
-  return options;
+  return { ...options, profile: "webhook", caller: options.caller ?? (() => "webhook"), onUnknown: "retry" };
 }
 
 /** Validates the options, and fills in their defaults. */
@@ -336,16 +349,13 @@ function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): 
   }
 
   const waitMs = waitMillis(options.wait ?? { ms: DEFAULTS.wait_ms });
-  return { calls, options, service, settle, isWebhook: options.profile === "webhook", maxBody, waitMs, settings };
+  const isWebhook = options.profile === "webhook";
+  const randomKeys = wholeKeyPattern(options.randomKeys);
+  return { calls, options, service, settle, isWebhook, randomKeys, hints: new Hints(), maxBody, waitMs, settings };
 }
 
 /** Decides whether the route runs. If not, returns the replay or the refusal to send instead. */
-async function admit<Request>(
-  config: Config<Request>,
-  request: Request,
-  reply: any,
-  isAddedToRoute: () => boolean,
-): Promise<FixedResponse | "run"> {
+async function admit<Request>(config: Config<Request>, request: Request, reply: any): Promise<FixedResponse | "run"> {
   const { calls, options, settings, isWebhook } = config;
   const message: IncomingMessage = rawOf(request);
   const response: ServerResponse = rawOf(reply);
@@ -356,7 +366,7 @@ async function admit<Request>(
 
   const target = targetOf(request, message);
   const path = target.split("?")[0] ?? "";
-  const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isAddedToRoute());
+  const isIgnored = options.ignoreKey?.(request);
   // Reject a promise: it is truthy, so no request would be protected.
   if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
 
@@ -374,14 +384,28 @@ async function admit<Request>(
   }
 
   // Begin an attempt, or replay the response of an earlier one.
-  const { key, note, owner } = name;
+  const { key, claim } = name;
+  if (claim.isGuest) config.hints.noteGuestKey(name.note);
   const body = await readBody();
   const scope = await scopeInUse(calls, name);
   const digest = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
   const limit = new RequestLimit();
-  const hook = settleHook(config, request, limit, owner);
-  const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: digest, note }, config.waitMs, hook);
-  if (!(attempt instanceof Attempt)) return withholding(name, attempt) ?? replayOf(message, attempt);
+  const hook = settleHook(config, request, limit, claim.owner);
+  const fields = { ...settings, fingerprint: digest, note: noteWithMarks(name.note, claim) };
+  const attempt = await begin(calls, { scope, key }, fields, config.waitMs, hook).catch((error: unknown) => {
+    if (error instanceof ConflictError && error.facts.differs) return error;
+    throw error;
+  });
+  if (attempt instanceof ConflictError) return withhold(config, name, `${attempt.facts.differs}`);
+
+  if (!(attempt instanceof Attempt)) {
+    const mark = differingMark(claim, attempt);
+    if (mark) return withhold(config, name, mark);
+
+    const replay = await replayOf(message, attempt);
+    config.hints.noteReplay(routeOf(request, message) ?? name.note, replay.status);
+    return replay;
+  }
 
   // Free the key if the client has disconnected, or a timeout has responded, in the meantime.
   const hasClientLeft = !message.socket || message.socket.destroyed || message.socket.readableEnded;
@@ -399,9 +423,8 @@ async function admit<Request>(
   // The route's response or error will end the attempt.
   state.recorder = new Recorder(message, response, attempt, {
     earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
-    owner,
+    owner: claim.owner,
     url: publicUrl(message.headers, Reflect.get(message.socket, "encrypted") === true, target),
-    hasForgeryToken: hasForgeryToken(message.headers, body),
     isWebhook,
     idleMs: IDLE_TTLS * settings.attempt_ttl_ms,
     commits: state.commits,
@@ -425,20 +448,13 @@ async function scopeInUse(calls: Calls, { scope, plainQueryScope, key }: Name): 
   }
 }
 
-/** The refusal to send instead of a stored response that may belong to another customer. */
-function withholding({ owner, isGuest, note }: Name, { result }: Replay): FixedResponse | undefined {
-  if (owner === undefined) return undefined;
-  const storedOwner = headerOf(result, OWNER_HEADER) ?? owner;
-  if (storedOwner === owner && !isGuest) return undefined;
+/** The refusal for a request whose key was first used with another value of this mark. */
+function withhold<R>({ hints }: Config<R>, { note, claim }: Name, mark: string): FixedResponse {
+  if (mark === "operation") return problemOf(MISMATCH);
 
-  const reason = isGuest
-    ? "guests cannot be told apart, and the key is not random. Let `caller` identify them, or have them send a UUID"
-    : "its key was first used under another host name. Let `caller` include the tenant, or make `service` a " +
-      "function of the request";
-  warn(`the stored response to \`${note}\` was withheld: ${reason}`);
-
+  hints.noteOtherOwner(note, claim.isGuest === true);
   const detail =
-    "a request with this key has run, but it may have been another caller's, so its response is withheld. " +
+    "a request with this key may have run, but it may have been another caller's, so its outcome is withheld. " +
     "Check whether your request has run. For new requests, use a random key, such as a UUID";
   return problemOf({ status: 409, type: "caller-unsure", detail, retry: "ask" });
 }
@@ -496,26 +512,15 @@ function encodeResponse(result: SettledResponse, owner: string | undefined): Bod
   const isRaw = typeof body === "string" || types.isUint8Array(body);
   if (!isRaw && !findHeader("content-type")) list.push({ name: "content-type", value: "application/json" });
 
-  const replaceable = isReplaceable(status, findHeader("location")?.value);
+  const replaceable = isReplaceable(status);
   const bytes = Buffer.from(isRaw ? body : JSON.stringify(body));
   return { status, replaceable, headers: withOwner(list, owner), body_bytes: bytes.toString("base64") };
 }
 
-/** Whether the middleware was added to the route of this request, rather than to many routes. */
-function isOnRoute(middleware: unknown, request: any, next: unknown): boolean {
-  const isFastify = rawOf(request) !== request;
-  if (isFastify) {
-    // Fastify has no public way to list the hooks that `addHook` has added.
-    const symbol = Object.getOwnPropertySymbols(request.server).find((key) => key.description === "fastify.hooks");
-    const isShared = !symbol || Object.values(request.server[symbol]).flat().includes(middleware);
-    return !isShared && !request.routeOptions.url?.includes("*");
-  }
-
-  // In Express, `request.next` leads to the next route, and each route has a `next` of its own.
-  if (request.route && next !== request.next) return !String(request.route.path).includes("*");
-
-  // Otherwise it counts if it is mounted at exactly this path, as by `app.use("/login", ...)`.
-  return Boolean(request.baseUrl) && /^\/(\?|$)/.test(request.url);
+/** The method and the pattern of the route, if Express or Fastify has chosen one already. */
+function routeOf(request: any, { method }: IncomingMessage): string | undefined {
+  const pattern = request.route?.path ?? request.routeOptions?.url;
+  return pattern && `${method} ${request.baseUrl ?? ""}${pattern}`.slice(0, NOTE_MAX);
 }
 
 interface Name {
@@ -523,9 +528,7 @@ interface Name {
   key: string;
   /** A human-readable description, for the list of records. */
   note: string;
-  isGuest: boolean;
-  /** The host of the request, if its key is one that two customers could both choose. */
-  owner?: string | undefined;
+  claim: KeyClaim;
   /** For a webhook with a query: the scope that clients of version 0.1.0 have given its events. */
   plainQueryScope?: string | undefined;
 }
@@ -558,7 +561,8 @@ async function nameOf<R>(
     if (!needsKey) return undefined;
 
     const where = typeof source === "function" ? "" : ` in \`${source || "Idempotency-Key"}\``;
-    const detail = `this request needs an idempotency key${where}: a new random one, and the same for each retry`;
+    const advice = `a new random one, and the same for each retry. ${IGNORE_KEY_HINT}`;
+    const detail = `this request needs an idempotency key${where}: ${advice}`;
     return { status: 400, type: "key-missing", detail, retry: "new-key" };
   }
 
@@ -595,7 +599,7 @@ function scopedName<R>(
     throw new InvalidError("caller: return a text or a number, such as request.user.id, not an object or a promise");
   }
   if (isPlaceholder(`${caller}`)) {
-    const detail = "a request with a key needs a known caller";
+    const detail = `a request with a key needs a known caller. ${IGNORE_KEY_HINT}`;
     return { status: 401, type: "caller-missing", detail, retry: "same-key" };
   }
 
@@ -611,14 +615,14 @@ function scopedName<R>(
   }
 
   const scopeFor = (address: string) => scopeOf(service, `${caller}`, method, address);
-  const note = `${method} ${path}`.slice(0, NOTE_MAX).replace(/[^ -~]/g, "?");
+  // Without spaces, no part of the path can pass for a mark.
+  const note = `${method} ${path.replace(/[^!-~]/g, "?")}`.slice(0, NOTE_MAX);
   const query = isWebhook ? targetOf(request, message).slice(path.length + 1) : "";
   return {
     scope: scopeFor(eventAddress(path, query)),
     key,
     note,
-    isGuest: isGuest(`${caller}`),
-    owner: isWebhook || isRandom(key) ? undefined : ownerOf(message.headers),
+    claim: isWebhook ? { marks: {} } : claimOf(message.headers, `${caller}`, isRandom(key, config.randomKeys)),
     plainQueryScope: query ? scopeFor(`${path}?${query}`) : undefined,
   };
 }
@@ -636,7 +640,9 @@ function problemOf({ status, type, detail, retry, retryAfterMs }: RefusalDetails
   ]);
   if (retryAfterMs !== undefined) headers.set("retry-after", `${Math.max(1, Math.ceil(retryAfterMs / 1000))}`);
 
-  const problem = { type: `urn:tenure:idempotency:${type}`, title: STATUS_CODES[status], status, detail };
+  // Stripe's SDKs take a response without the member `error` for a success.
+  const error = { type: status >= 500 ? "api_error" : "idempotency_error", code: type, message: detail };
+  const problem = { type: `urn:tenure:idempotency:${type}`, title: STATUS_CODES[status], status, detail, error };
   return { status, headers, body: Buffer.from(JSON.stringify(problem)) };
 }
 
@@ -649,12 +655,7 @@ function refusalOf(error: unknown, maxBody: number): RefusalDetails {
     return { status: 409, type: "in-flight", detail, retry: "same-key", retryAfterMs: error.retryAfterMs };
   }
 
-  if (error instanceof MismatchError) {
-    const detail =
-      "the key was first used for another request. Use a new key for a new request. If this is a " +
-      "retry, something in it has changed: with a new key, the work may be done twice";
-    return { status: 422, type: "mismatch", detail, retry: "ask" };
-  }
+  if (error instanceof MismatchError) return MISMATCH;
 
   if (error instanceof NeedsReconcileError) {
     // The error's own message has the reason, which the caller must not see.

@@ -9,8 +9,7 @@
 import { createHash } from "node:crypto";
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
-import { inspect, promisify, types } from "node:util";
-import * as zlib from "node:zlib";
+import { inspect, types } from "node:util";
 
 import { nextRun } from "../once/outcome.js";
 import { type Attempt, BODY_BYTES_MAX, type Failure } from "../once/record.js";
@@ -20,14 +19,7 @@ import { describeError } from "../transport/thrown.js";
 import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "../transport/timers.js";
 import { applyHeaders, type Interceptor, interceptorOf } from "./intercept.js";
 import { failureOf } from "./route-errors.js";
-import {
-  type JudgedRequest,
-  leadsToLogin,
-  NOT_STORED_HEADERS,
-  OWNER_HEADER,
-  type Verdict,
-  verdictOf,
-} from "./rules.js";
+import { type JudgedRequest, NOT_STORED_HEADERS, OWNER_HEADER, type Verdict, verdictOf } from "./rules.js";
 
 /**
  * The longest time that a response is delayed while it is being stored. A longer delay would only
@@ -38,13 +30,6 @@ const STORE_MS = 5000;
 const RUN_MAX_MS = 3_600_000;
 /** With this header, a route decides itself whether its response is `final` or `retryable`. */
 const OUTCOME = "idempotency-outcome";
-
-const DECODERS: Record<string, (body: Buffer, done: zlib.CompressCallback) => void> = {
-  gzip: zlib.gunzip,
-  deflate: zlib.inflate,
-  br: zlib.brotliDecompress,
-  zstd: zlib.zstdDecompress,
-};
 
 export interface RecordOptions extends JudgedRequest {
   /** The headers that earlier middleware has set. It will set them again for a retry. */
@@ -74,21 +59,15 @@ export function hasBody(status: number): boolean {
   return status !== 204 && status !== 304;
 }
 
-/** After a 4xx or a redirect to a login page, a different request may reuse the key. */
-export function isReplaceable(status: number, location: unknown): boolean {
-  return (status >= 400 && status < 500) || leadsToLogin(status, String(location));
+/** After a 4xx, a different request may reuse the key. */
+export function isReplaceable(status: number): boolean {
+  return status >= 400 && status < 500;
 }
 
 /** Adds the owner of a response, if it has one, to the headers that are stored. */
 export function withOwner(headers: StoredHeader[], owner: string | undefined): StoredHeader[] {
   const others = headers.filter(({ name }) => name.toLowerCase() !== OWNER_HEADER);
   return owner === undefined ? others : [...others, { name: OWNER_HEADER, value: owner }];
-}
-
-/** A body without its `content-encoding`; `undefined` if that is unknown, or the body is invalid. */
-export async function decompress(body: Buffer, encoding: string): Promise<Buffer | undefined> {
-  const decode = DECODERS[encoding.toLowerCase()];
-  return decode && promisify(decode)(body).catch(() => undefined);
 }
 
 /** Intercepts one response from its construction on, and ends the attempt with it. */
@@ -308,8 +287,7 @@ export class Recorder {
    */
   async #store(head: Head): Promise<boolean> {
     const { outcome } = head;
-    const body = head.status === 409 ? await this.#plainBody(head) : undefined;
-    let { verdict, reason } = this.#judge(head, body);
+    let { verdict, reason } = this.#judge(head);
     // An outcome that the route has declared overrides its error.
     if (outcome === "final" || outcome === "retryable") this.#routeFailure = undefined;
 
@@ -334,15 +312,10 @@ export class Recorder {
     return endAttempt(this.#attempt, failure, this.#result(head));
   }
 
-  async #plainBody({ headers }: Head): Promise<Buffer> {
-    const body = Buffer.concat(this.#parts);
-    return (await decompress(body, String(headers["content-encoding"]))) ?? body;
-  }
-
   /** What the response says about the work. `reason` describes an unknown outcome. */
-  #judge(head: Head, body: Buffer | undefined): { verdict: Verdict; reason: string } {
+  #judge(head: Head): { verdict: Verdict; reason: string } {
     const { status, outcome, length } = head;
-    let verdict = verdictOf(this.#options, { ...head, body });
+    let verdict = verdictOf(this.#options, head);
     let reason = `status ${status}`;
 
     // Free the key: this 400 comes from a later body parser, because the body was lost with the
@@ -374,7 +347,7 @@ export class Recorder {
 
   /** The response in its stored form. */
   #result({ status, headers }: Head): Body {
-    const replaceable = isReplaceable(status, headers.location);
+    const replaceable = isReplaceable(status);
     if (this.#size > BODY_BYTES_MAX) {
       return { status, replaceable, not_retained: { size: this.#size, sha256: this.#hash.digest("base64") } };
     }

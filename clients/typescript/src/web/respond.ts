@@ -7,11 +7,20 @@
 
 import { isUtf8 } from "node:buffer";
 import type { IncomingMessage, ServerResponse } from "node:http";
+import { promisify } from "node:util";
+import * as zlib from "node:zlib";
 
 import type { Replay } from "../once/record.js";
 import { applyHeaders, interceptorOf } from "./intercept.js";
-import { decompress, discard, hasBody } from "./recorder.js";
+import { discard, hasBody } from "./recorder.js";
 import { NOT_STORED_HEADERS } from "./rules.js";
+
+const DECODERS: Record<string, (body: Buffer, done: zlib.CompressCallback) => void> = {
+  gzip: zlib.gunzip,
+  deflate: zlib.inflate,
+  br: zlib.brotliDecompress,
+  zstd: zlib.zstdDecompress,
+};
 
 export interface FixedResponse {
   status: number;
@@ -70,6 +79,12 @@ function replayHeaders(retry: IncomingMessage, replay: Replay): FixedResponse["h
  */
 function isValidHeader(name: string, value: string): boolean {
   return /^[\w!#$%&'*+.^`|~-]+$/.test(name) && /^[\t\x20-\x7e\x80-\xff]*$/.test(value);
+}
+
+/** A body without its `content-encoding`; `undefined` if that is unknown or the body invalid. */
+async function decompress(body: Buffer, encoding: string): Promise<Buffer | undefined> {
+  const decode = DECODERS[encoding.toLowerCase()];
+  return decode && promisify(decode)(body).catch(() => undefined);
 }
 
 function accepts(request: IncomingMessage, encoding: string): boolean {

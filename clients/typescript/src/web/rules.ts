@@ -5,7 +5,6 @@
 
 import { createHash } from "node:crypto";
 import type { IncomingHttpHeaders, OutgoingHttpHeaders } from "node:http";
-import { isIP } from "node:net";
 
 import type { Body } from "../transport/calls.js";
 import { canonical } from "./canonical.js";
@@ -14,7 +13,10 @@ import { canonical } from "./canonical.js";
  * Change this name whenever the rules change: fingerprints of different rules cannot be compared.
  */
 const ALGORITHM = "sha256-http-1";
-/** Fields with CSRF tokens. They are different each time a page is loaded. */
+/**
+ * Fields with CSRF tokens. They change each time a page is loaded, so fingerprints leave them out.
+ * This list is frozen: another name would change fingerprints, and with them effect keys.
+ */
 const FORGERY_TOKENS = [
   ...["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken"],
   ...["_csrf", "csrf_token"],
@@ -22,31 +24,18 @@ const FORGERY_TOKENS = [
 const SCOPE_BYTES_MAX = 1024;
 const GUEST_KEY_MIN = 16;
 const GUESTS = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
-/** A request is a login if the last segment of its path is in this list. */
-const LOGINS = ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in"];
-/** `authenticate` is a login only after such segments, because a payment is authenticated too. */
-const BEFORE_AUTHENTICATE = /^(api|auth|users?|accounts?|sessions?|v\d+)$/;
-/**
- * Words in the URLs of login pages. `auth` is left out, because banks use it in URLs that continue
- * a card payment.
- */
-const LOGIN_PAGE = /(?<![\w-])(log[_-]?in|wp-login|sign[_-]?in|oauth2?|openid-connect)(?![\w-])/i;
 /** Headers that can select a different operation for an otherwise identical request. */
-const OPERATIONS = ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
+export const OPERATIONS = [
+  "x-http-method-override",
+  "x-http-method",
+  "x-method-override",
+  "soapaction",
+  "x-amz-target",
+];
 /** Statuses that mean that nothing was done and a retry may succeed. They free the key. */
 const RELEASED = [401, 403, 407, 412, 419, 421, 423, 425, 428, 429];
-/** The type of Tenure's refusal of work that never began, which a service may pass on. */
-const IN_FLIGHT = "urn:tenure:idempotency:in-flight";
 /** The scheme, host, path and query of a URL that has a host. */
 const URL_WITH_HOST = /^(?:([a-z][a-z\d+.-]*):)?\/\/([^/?#]+)([^?#]*)(?:\?([^#]*))?/i;
-
-const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/i;
-/** A UUID without dashes, a ULID, or 16 or more lowercase hex digits with a letter among them. */
-const RANDOM_ID = /^([0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|(?=.*[a-f])[0-9a-f]{16,})$/;
-/** Many small letters that nobody can pronounce. */
-const JUMBLE = /^(?=.*[^aeiouy]{6})[a-z]{24,}$/;
-const RANDOM_KEY_MIN = 16;
-const RANDOM_SCRAPS_MIN = 4;
 
 /** The header of a stored response that names its owner. No HTTP client gets it. */
 export const OWNER_HEADER = "tenure-owner";
@@ -132,52 +121,6 @@ export function isGuestKey(key: string): boolean {
   return key.length >= GUEST_KEY_MIN;
 }
 
-/**
- * Whether a key is random, so that no two customers choose it. This can miss a random key, so it
- * must never refuse a first request.
- */
-export function isRandom(key: string): boolean {
-  const runs = key.match(/[A-Za-z0-9]{8,}/g) ?? [];
-  if (UUID.test(key) || runs.some((run) => RANDOM_ID.test(run) || JUMBLE.test(run))) return true;
-
-  // People write words and numbers. Random text falls into short or unpronounceable scraps.
-  // In a short run, four digits are a year or a counter, which people surround with letters.
-  const words = runs.filter((run) => run.length >= 24 || !/[0-9]{4}/.test(run));
-  const pieces = words.flatMap((run) => run.match(/[A-Z]?[a-z]+|[A-Z]+|[0-9]+/g) ?? []);
-  const scraps = pieces.filter((piece) => piece.length <= 2 || !/[0-9aeiouy]/i.test(piece));
-  return key.length >= RANDOM_KEY_MIN && scraps.length >= RANDOM_SCRAPS_MIN;
-}
-
-/** The host that a request was sent to. Two tenants can each have a user 7 with the key `1`. */
-export function ownerOf(headers: IncomingHttpHeaders): string {
-  const forwarded = `${headers["x-forwarded-host"] ?? ""}`;
-  if (forwarded === "") return `host=${hostName(headers.host ?? "")}`;
-  return `forwarded=${forwarded.split(",").map(hostName).join(",")}`;
-}
-
-/** Empty for `localhost` and IP addresses, which are different for each process of a service. */
-function hostName(host: string): string {
-  const name = host.trim().replace(/:\d*$/, "").replace(/\.+$/, "").toLowerCase();
-  const isAddress = name === "localhost" || isIP(name.replace(/^\[|\]$/g, "")) !== 0;
-  return isAddress ? "" : name;
-}
-
-/**
- * Whether a path is a login. Logins always run, because a retry needs a new cookie, and their
- * responses are secret.
- */
-export function isLogin(path: string): boolean {
-  const [last = "", ...earlier] = decoded(path).toString().toLowerCase().split("/").filter(Boolean).reverse();
-  const name = last.split(".")[0] ?? "";
-  if (name === "authenticate") return earlier.every((segment) => BEFORE_AUTHENTICATE.test(segment));
-  return LOGINS.includes(name) || (name === "token" && /(oauth2?|openid-connect)$/.test(earlier[0] ?? ""));
-}
-
-/** Whether a response redirects to a login page, which means that nothing was done. */
-export function leadsToLogin(status: number, location: string): boolean {
-  return status >= 300 && status < 400 && LOGIN_PAGE.test(location.split("?")[0] ?? "");
-}
-
 /** The URL that the client has asked for, even if a proxy has forwarded the request. */
 export function publicUrl(headers: IncomingHttpHeaders, isEncrypted: boolean, target: string): string {
   const firstOf = (name: string) => `${headers[name] ?? ""}`.split(",")[0]?.trim();
@@ -206,14 +149,6 @@ function urlParts(url: string): { scheme: string; host: string; path: Buffer; qu
   };
 }
 
-/** Whether a request has a CSRF token, in its form or in a header. */
-export function hasForgeryToken(headers: IncomingHttpHeaders, body: Buffer): boolean {
-  if (Object.keys(headers).some((name) => /csrf|xsrf|requestverificationtoken/.test(name))) return true;
-  if (!FORGERY_TOKENS.some((name) => body.includes(name))) return false;
-  const fields = partsOf(headers["content-type"] ?? "", body) ?? fieldsOf(body);
-  return fields.some(({ name }) => FORGERY_TOKENS.includes(name.toString()));
-}
-
 /** The effect of a response on its idempotency key. */
 export type Verdict = "store" | "release" | "unknown";
 
@@ -221,7 +156,6 @@ export type Verdict = "store" | "release" | "unknown";
 export interface JudgedRequest {
   /** The result of `publicUrl`. */
   url: string;
-  hasForgeryToken: boolean;
   isWebhook: boolean;
 }
 
@@ -231,28 +165,21 @@ export interface JudgedResponse {
   /** The header `Idempotency-Outcome`. */
   outcome: unknown;
   headers: OutgoingHttpHeaders;
-  /** The body without its `content-encoding`. Only that of a 409 counts. */
-  body: Buffer | undefined;
 }
 
 /** Decides the effect of a response on its key. */
-export function verdictOf({ url, hasForgeryToken, isWebhook }: JudgedRequest, response: JudgedResponse): Verdict {
+export function verdictOf({ url, isWebhook }: JudgedRequest, response: JudgedResponse): Verdict {
   const { status, outcome } = response;
   if (outcome === "final") return "store";
-  // If the CSRF token is stale, the page sends the same request again with a new one.
-  const mayBeStale = hasForgeryToken && (status === 400 || status === 422);
-  if (outcome === "retryable" || mayBeStale || saysNothingDone(url, response)) return "release";
+  if (outcome === "retryable" || saysNothingDone(url, response)) return "release";
   if (status === 408 || status >= 500) return "unknown";
   return isWebhook && status >= 300 ? "release" : "store";
 }
 
 /** A 307, a 308 or a 409 may also follow an effect, so these need more than their status. */
-function saysNothingDone(url: string, { status, headers, body }: JudgedResponse): boolean {
-  if (status === 307 || status === 308) {
-    const location = `${headers.location ?? ""}`;
-    return leadsToLogin(status, location) || changesOnlyOrigin(url, location);
-  }
-  if (status === 409) return `${headers["retry-after"] ?? ""}` !== "" || body?.includes(IN_FLIGHT) === true;
+function saysNothingDone(url: string, { status, headers }: JudgedResponse): boolean {
+  if (status === 307 || status === 308) return changesOnlyOrigin(url, `${headers.location ?? ""}`);
+  if (status === 409) return `${headers["retry-after"] ?? ""}` !== "";
   return RELEASED.includes(status);
 }
 
