@@ -149,12 +149,9 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const options = { onUnknown: on_unknown, failsWith: DECLARATIONS[declare], settle: settleAt(settle, String) };
     return client.once(key, { scope, ttl: "600s", ...options }, async (attempt) => {
       if (declined) throw new tenure.RetryableError("nothing was done");
-      const call = async () => {
-        const { status, body } = await charge(url, AbortSignal.timeout(timeout_ms), attempt.effectKey);
-        if (status >= 300) throw refusalError(status, declare);
-        return body;
-      };
-      const body = await (if_refused ? tenure.retryableIfRefused(call) : call());
+      const signal = AbortSignal.timeout(timeout_ms);
+      const { status, body } = await charge(url, signal, attempt.effectKey, if_refused);
+      if (status >= 300) throw refusalError(status, declare);
       if (after === "raise") throw new WorkError("the receipt is unreadable");
       return body;
     });
@@ -667,11 +664,18 @@ async function doStep(client: tenure.Client, step: Args, effectKey: string, sign
 }
 
 /** Calls the provider of a scenario. */
-async function charge(url: string, signal: AbortSignal | undefined, effectKey: string) {
-  try {
+async function charge(url: string, signal: AbortSignal | undefined, effectKey: string, ifRefused = false) {
+  const call = async () => {
     const headers = { "effect-key": effectKey, connection: "close" };
     const response = await fetch(url, { method: "POST", headers, signal });
-    return { status: response.status, body: await response.text() };
+    const { status } = response;
+    // The wrapper believes no error of a custom class.
+    if (ifRefused && status === 429) throw Object.assign(new Error("status 429"), { status });
+    return { status, body: await response.text() };
+  };
+
+  try {
+    return await (ifRefused ? tenure.retryableIfRefused(call) : call());
   } catch (cause) {
     throw new WorkError("the charge failed", { cause });
   }

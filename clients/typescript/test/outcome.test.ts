@@ -91,21 +91,12 @@ test("an error in the wrapper leaves the outcome unknown, unless it shows that n
     failure("", { error: connect, suppressed: timeout }),
     failure("", { code: "ECONNREFUSED", cause: timeout }),
     ...[timeout, new UnknownError("it", "late")].map((cause) => failure("", { status: 429, cause })),
-    failure("", { response: { status: 429, redirected: true } }),
-    failure("", { status: 429, request: { _redirectable: { _redirectCount: 1 } } }),
-    ...[{ _redirectCount: 1 }, { redirectUrls: ["/paid"] }].map((request) => failure("", { request, cause: connect })),
     failure("", { code: "ECONNECTION", responseCode: 421, command: "CONN" }),
     failure("", { code: "EENVELOPE", responseCode: 550, command: "RCPT TO", recipient: "one@example.org" }),
     failure("", { status: 504, cause: connect }),
-    failure("", { name: "AbortError", cause: connect }),
+    ...[{ name: "AbortError" }, { status: 504 }, { attempts: 2 }].map((it) => failure("", { ...it, cause: retryable })),
   ];
-  const notDone = [
-    failure("", { code: "EENVELOPE", responseCode: 450, command: "RCPT TO", rejected: ["one@example.org"] }),
-    ...[retryable, refusal(), failure("", { code: "ENOTFOUND" })],
-    failure("", { code: "ETIMEDOUT", errors: [connect, connect] }),
-    failure("", { statusCode: 429, errors: [{ message: "slow down" }] }),
-    failure("", { response: { status: 429 } }),
-  ];
+  const notDone = [retryable, new AggregateError([retryable, retryable])];
   for (const cause of [...unknown, ...notDone]) {
     for (const error of [cause, new Error("the charge failed", { cause })]) {
       assert.equal(await isUnknown(() => Promise.reject(error)), unknown.includes(cause), inspect(error));
@@ -113,15 +104,15 @@ test("an error in the wrapper leaves the outcome unknown, unless it shows that n
   }
   const stop = new AbortController();
   const abortAndFail = () => {
-    stop.abort(connect);
-    return Promise.reject(connect);
+    stop.abort(retryable);
+    return Promise.reject(retryable);
   };
   assert(await isUnknown(abortAndFail, stop.signal));
 });
 
 test("the error of a nested once says nothing about the outer work", async () => {
-  for (const error of [new RetryableError("no mail"), refusal()]) {
-    const inner = () => client.once("inner", { scope: "work" }, () => retryableIfRefused(() => Promise.reject(error)));
+  for (const call of [() => Promise.reject(new RetryableError("no mail")), () => fetch(`http://${nowhere}`)]) {
+    const inner = () => client.once("inner", { scope: "work" }, () => retryableIfRefused(call));
     assert(await isUnknown(inner));
     assert(!(await isUnknown(() => inner().catch((cause) => Promise.reject(new RetryableError("no", { cause }))))));
   }

@@ -1,8 +1,8 @@
 // All that the client knows about the errors of other libraries.
 //
-// Refusals show that a call did nothing. Keep that list short: a missing entry makes someone check
-// an outcome, but a wrong one charges a card twice. A library that retries by itself reports only
-// its last try, so an earlier timeout goes unnoticed.
+// Refusals show that a call did nothing. Only the errors of Node.js and of Nodemailer count, and
+// only if the call's traffic shows no earlier request. Keep that list short: a missing library
+// makes someone check an outcome, but a wrong one charges a card twice.
 //
 // Doubts keep a declared error from being stored as a failure. Keep those lists long: a wrong entry
 // causes a retry or a question, but a missing one stores a wrong outcome.
@@ -12,9 +12,10 @@
 
 import { TenureError } from "../transport/errors.js";
 import { ERRORS_MAX, isError } from "../transport/thrown.js";
+import type { Traffic } from "./traffic.js";
 
 const CONNECT_CALLS = ["connect", "getaddrinfo"];
-const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
+const CONNECT_TIMEOUTS = ["UND_ERR_CONNECT_TIMEOUT", "ERR_SOCKET_CONNECTION_TIMEOUT"];
 /** The commands whose refusal means that no mail was sent, as Nodemailer names them. */
 const SMTP_COMMANDS = /^(EHLO|HELO|LHLO|STARTTLS|AUTH .*|MAIL FROM)$/;
 
@@ -65,20 +66,39 @@ const PRISMA_RAW_QUERY = "P2010";
 /** Fields that may hold a wrapped error even as a plain object, or behind a getter. */
 const WRAPPING_FIELDS = ["cause", "errors", "error", "raw", "detail"];
 
-/** What this error, without its causes, says about its call. With `none`, the causes decide. */
-export function refusalEvidence(error: any): "refused" | "may-have-run" | "none" {
+/**
+ * Whether the error of a call shows that the call did nothing. A subclass or a wrapper never does,
+ * because its library may have sent an earlier request in a way that `traffic` has missed.
+ */
+export function isRefusal(error: any, traffic: Traffic): boolean {
+  const { requests, connections } = traffic;
+  const hasSentNothing = requests <= 1 && connections === 0 && !traffic.hasSent;
+  const isOwnConnectError = (error: any) => hasSentNothing && traffic.errors.has(error) && isConnectError(error);
+
+  const [type] = classNames(Object.getPrototypeOf(error));
+  if (type === "TypeError") return error.message === "fetch failed" && isOwnConnectError(error.cause);
+  if (type === "AggregateError") return isOwnConnectError(error);
+  if (type !== "Error") return false;
+
+  // `fetch` and `node:http` throw nothing for a status, so the program has created this error.
+  if ((error.status ?? error.statusCode) === 429) return requests === 1 && traffic.statuses.has(429);
+
+  // Nodemailer looks up its server before it opens a socket.
+  if (error.code === "EDNS" && error.command === "CONN") return hasSentNothing;
+  return isOwnConnectError(error) || (isMailRefused(error) && requests === 0 && connections <= 1);
+}
+
+/** If a host has several addresses, Node.js collects an error for each. */
+function isConnectError({ syscall, code, errors }: any): boolean {
+  if (errors?.length > 0) return errors.every(isConnectError);
+  return CONNECT_CALLS.includes(syscall) || CONNECT_TIMEOUTS.includes(code);
+}
+
+/** Whether an error that wraps a `RetryableError` shows that more has happened than that says. */
+export function contradictsCauses(error: any): boolean {
   // The cause of an abort is why the request was interrupted, not how far it got.
-  if (error.name === "AbortError") return "may-have-run";
-  // The request before the redirect may have done the work.
-  if (mayBeRedirected(error)) return "may-have-run";
-  // So may an earlier try.
-  if (mayBeRetried(error)) return "may-have-run";
-
-  const status = statusOf(error);
-  if (status !== undefined) return status === 429 ? "refused" : "may-have-run";
-
-  const isUnsent = CONNECT_CALLS.includes(error.syscall) || CONNECT_CODES.test(error.code);
-  return isUnsent || isMailRefused(error) ? "refused" : "none";
+  if (error.name === "AbortError" || statusOf(error) !== undefined) return true;
+  return error.attempts > 1 || error.attemptNumber > 1 || error.retries > 0 || error.retryCount > 0;
 }
 
 /** What an error wraps in the standard fields. Unlike `unwrap`, this does not guess. */
@@ -105,36 +125,6 @@ function isMailRefused({ responseCode, command, message, recipient, rejected }: 
 function statusOf({ status, statusCode, response, $metadata }: any): number | undefined {
   const candidates = [response?.status, response?.statusCode, status, statusCode, $metadata?.httpStatusCode];
   return candidates.find((candidate) => typeof candidate === "number" && candidate >= 100);
-}
-
-/** Whether ky, axios, got or superagent may have followed a redirect before this error. */
-function mayBeRedirected(error: any): boolean {
-  const { request, response, config } = error;
-  const urls = request?.redirectUrls ?? response?.redirectUrls ?? response?.redirects;
-  const privateCount = (request?._redirectable ?? request)?._redirectCount;
-  if (response?.redirected === true || privateCount > 0 || urls?.length > 0) return true;
-
-  // A library that is known to count its redirects must show that there were none.
-  const isAxios = error.isAxiosError === true;
-  const isSuperagent = typeof response?.clientError === "boolean";
-  const showsNone = privateCount === 0 || urls?.length === 0 || config?.maxRedirects === 0;
-  return (isAxios || isFromGot(error) || isSuperagent) && !showsNone;
-}
-
-/** Whether the library may have sent the request before the try that has ended with this error. */
-function mayBeRetried(error: any): boolean {
-  // stripe-node repeats a request after a reset, even with `maxNetworkRetries: 0`.
-  if ("rawType" in error || classNames(Object.getPrototypeOf(error)).includes("StripeError")) return true;
-
-  // The AWS SDK and got are known to count their tries, so they must show that there was only one.
-  if (error.$metadata !== undefined && error.$metadata?.attempts !== 1) return true;
-  if (isFromGot(error) && error.request?.retryCount !== 0) return true;
-
-  return error.attempts > 1 || error.attemptNumber > 1 || error.retries > 0 || error.retryCount > 0;
-}
-
-function isFromGot(error: any): boolean {
-  return error.request !== undefined && "timings" in error;
 }
 
 /** Whether the application has chosen this 4xx, with `http-errors` or an error of Fastify. */

@@ -8,35 +8,56 @@
 
 import { refuseSurplus } from "../transport/arguments.js";
 import { shared } from "../transport/copies.js";
-import { RetryableError, TenureError } from "../transport/errors.js";
-import { describeError, ERRORS_MAX, isError, isInstance } from "../transport/thrown.js";
-import { causesOf, refusalEvidence } from "./foreign-errors.js";
+import { RetryableError, TenureError, warn } from "../transport/errors.js";
+import { describeError, ERRORS_MAX, errorType, isInstance, orElse } from "../transport/thrown.js";
+import { causesOf, contradictsCauses, isRefusal } from "./foreign-errors.js";
+import { Traffic } from "./traffic.js";
 
 /** The number of runs so far, and what that number was when each error left a `once`. */
 const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() });
 
+/** The types of the errors that `retryableIfRefused` has logged. */
+const unprovenTypes = new Set<string>();
+const UNPROVEN_TYPES_MAX = 100;
+
 /**
  * Wraps the one call that has the effect, in a step, in `once` or in a route. If the call was
- * refused, its error becomes the `cause` of a `RetryableError`, so the work may run again. Refused
- * means that no connection was made, that the error has the HTTP status 429, or that a mail server
- * has refused Nodemailer's whole mail, with any code. Other errors pass unchanged, and so do all
- * errors of stripe-node, whose retries cannot be turned off.
+ * refused, its error becomes the `cause` of a `RetryableError`, so the work may run again. These
+ * errors count, unless the call has sent an earlier request, as after a redirect or a retry:
  *
- * Turn off the library's own retries and redirects, because they hide earlier requests. For the
- * same reason, never retry this call inside the work. An error does not count if it shows an
- * earlier try or a redirect, as those of axios, got and the AWS SDK can. With `fetch`, node-fetch,
- * ky and superagent, a failed connection after a redirect looks like a refusal.
+ * - the error of `fetch`, `node:http` or `node:net` for a connection that was never made;
+ * - a plain `Error` with the `status` 429, if the call has received that status;
+ * - Nodemailer's error for a mail that was refused as a whole, with any code.
+ *
+ * Other errors pass unchanged, even if they wrap one of these, as those of axios and of most SDKs
+ * do. If you know that nothing was done, throw a `RetryableError` yourself.
  */
 export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>, ...surplus: []): Promise<T> {
   refuseSurplus("retryableIfRefused", surplus, "give only the function that makes the call");
 
   const run = nextRun();
+  const traffic = new Traffic();
   try {
-    return await call();
+    // Await it inside, because a lazy promise sends its request only then.
+    return await traffic.watch(async () => await call());
   } catch (cause) {
-    if (isInstance(cause, RetryableError) || !showsNothingDone(cause, run, { countRefusals: true })) throw cause;
-    throw new RetryableError(describeError(cause), { cause });
+    if (isInstance(cause, TenureError) || showsNothingDone(cause, run)) throw cause;
+
+    const isRefused = orElse(false, () => !hasEscaped(cause as object, run) && isRefusal(cause, traffic));
+    if (isRefused) throw new RetryableError(describeError(cause), { cause });
+
+    logUnproven(errorType(cause) ?? "error");
+    throw cause;
   }
+}
+
+function logUnproven(type: string): void {
+  if (unprovenTypes.has(type) || unprovenTypes.size >= UNPROVEN_TYPES_MAX) return;
+  unprovenTypes.add(type);
+  warn(
+    `\`retryableIfRefused\` cannot tell from this \`${type}\` that nothing was done. If you know that, ` +
+      "throw `new RetryableError(message, { cause })` yourself",
+  );
 }
 
 /** Numbers a run of a route, or of the work of `once`. */
@@ -58,7 +79,7 @@ export function hasEscaped(error: object, run = 1): boolean {
 }
 
 /** Whether the error that ended a run shows that the run had no effect. */
-export function showsNothingDone(thrown: unknown, run: number, { countRefusals = false } = {}): boolean {
+export function showsNothingDone(thrown: unknown, run: number): boolean {
   let visited = 0;
   const shows = (error: unknown): boolean => {
     if (typeof error !== "object" || error === null || ++visited > ERRORS_MAX) return false;
@@ -66,14 +87,8 @@ export function showsNothingDone(thrown: unknown, run: number, { countRefusals =
     // A failed call to Tenure says nothing about what the work did before it.
     if (error instanceof TenureError) return error instanceof RetryableError;
 
-    const evidence = refusalEvidence(error);
-    if (evidence === "may-have-run") return false;
-
     const causes = causesOf(error);
-    const isRefused = evidence === "refused";
-    if (isRefused && !countRefusals) return false;
-    // Some libraries keep the body of a 429 in `errors` or `cause`.
-    return isRefused ? causes.filter(isError).every(shows) : causes.length > 0 && causes.every(shows);
+    return !contradictsCauses(error) && causes.length > 0 && causes.every(shows);
   };
   try {
     return shows(thrown);
