@@ -291,7 +291,7 @@ function jobActions(jobs, selection, queue, selected) {
         message: (_, ids) => ({ queue: name, ids, require_read: true }),
         shell: () => command("queue redrive", ["--require-read"], [name, ...ids]),
         past: "retried",
-        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, was overtaken, has an expired once, or a newer job has its key`,
+        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, was overtaken, has expired or has an expired once, or a newer job has its key`,
       }),
     (!ENDED.includes(selected) ||
       (selected === "dead" && jobs.some((job) => needsCleanup(job) || neverExpires(job)))) &&

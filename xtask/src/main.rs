@@ -82,7 +82,7 @@ Long forms:
   rust              `rust/recipes` kills each recipe in the middle; `rust/gate` repeats one request from 500 clients while
                     the gate is killed; `rust/steps` counts the steps of every call with 100,000 objects of every kind;
                     `rust/properties` tries twenty new seeds; `rust/macos` tests the code for macOS on Linux
-  sim               2,000 simulated members and 10,000 clusters: an hour or more
+  sim               2,000 simulated members, 10,000 clusters and 10,000 years in a shop: an hour or more
   page              the dashboard with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   own-clients       in each client: 2,000 generated `handlers`, three leaders as `replicas`, and `discovery` of three
                     instances, under kills, deployments and outages: `own-clients/handlers --long -seed 20 -seeds 20`

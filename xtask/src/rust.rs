@@ -89,6 +89,7 @@ pub(crate) const LONG: &[Suite] = &[
     suite("rust/properties", &[], "", properties),
     SIM.named("sim/alone").with_args("member --seeds 2000"),
     SIM.named("sim/cluster").with_args("cluster --seeds 10000"),
+    SIM.named("sim/shop").with_args("shop --seeds 10000"),
     SIM.named("sim/records").with_args("records --seeds 2000"),
     SIM.named("sim/store").with_args("store --seeds 2000"),
     SIM.named("sim/records-crash").with_args("records-crash --seeds 4000"),

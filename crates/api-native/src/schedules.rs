@@ -1,10 +1,9 @@
 //! Evaluates calendars for the state machine, which only knows ticks as numbers: it adds the
 //! upcoming ticks (run times) to responses, and finds the tick that a caller wants to run.
 
-use tenure_cron::Calendar;
+use tenure_cron::{Calendar, position_of};
 use tenure_machine::{
-    Call, LoggedCall, NamespaceId, Op, QueryReply, RequestId, Schedule, ServerInput, TickPosition,
-    Txn,
+    Call, LoggedCall, NamespaceId, Op, QueryReply, RequestId, Schedule, ServerInput, Txn,
 };
 use tenure_runtime::clock::unix_ms;
 use tenure_runtime::driver::handle::Request;
@@ -55,30 +54,6 @@ pub(crate) fn plan_tick(
         let txn = Txn { namespace, request, ..Txn::of(op) };
         Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(PendingState::Empty)))
     }))
-}
-
-/// Where a time lies among the missed ticks of a schedule, or else in its calendar.
-fn position_of(schedule: &Schedule, at: u64) -> Option<TickPosition> {
-    let Some(range) = schedule.missed_range_at(at) else {
-        // The past ticks of an interval depend on its pauses, so any time may have been one.
-        let calendar = Calendar::read(&schedule.plan.calendar, &schedule.plan.time_zone).ok()?;
-        let next = calendar.next_after(at.saturating_sub(1))?;
-        let is_tick = calendar.is_interval() || next == at;
-        return Some(TickPosition { is_tick, next, ..TickPosition::default() });
-    };
-
-    let calendar = Calendar::read(&range.calendar, &range.time_zone).ok()?;
-    let first = range.ticks.first;
-    let tick = calendar.last_until(first, at);
-    let just_before = at.saturating_sub(1);
-    Some(TickPosition {
-        is_tick: tick == at,
-        is_listed: true,
-        may_be_future: false,
-        previous: calendar.last_until(first, just_before),
-        next: calendar.next_after(tick)?,
-        offset: range.offset + calendar.count_until(first, just_before),
-    })
 }
 
 /// Adds the upcoming run times to each schedule in a response.

@@ -22,11 +22,15 @@
 //! The rules of time zones are built in, so they may differ between members of different releases.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod ticks;
+
 use croner::CronError;
 use croner::parser::CronParser;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
+
+pub use crate::ticks::{is_ahead, position_of, tick_of};
 
 /// Instants and durations in this module are in milliseconds; instants count from 1970.
 const SECOND: u64 = 1_000;

@@ -92,15 +92,21 @@ features! {
         FirstPayload,
         /// No deletion forgets an effect, a sale or an unknown outcome unasked.
         GuardedDeletions,
+        /// A heartbeat does not revive a lease whose work would not be granted now.
+        LateHeartbeats,
         /// A wait can last ten years, and a sleep can end at a time of day.
         LongWaits,
         /// The hold decides nothing, and the lost period can be repaired.
         LostPeriods,
         /// A job remembers that its handler has used idempotency records.
         OnceOfJobs,
+        /// Only the request that has left an unknown outcome may repeat or settle it.
+        Owners,
         /// A handler can declare patches and retire steps. Without that, a new wait or `once` stops
         /// its job as a new step does.
         Patches,
+        /// A redrive keeps a job's time to live.
+        RedrivesExpire,
         /// A result can be deleted while its key stays used.
         ResultDeletion,
         /// `RETRY` repeats an unknown outcome only for a limited time.

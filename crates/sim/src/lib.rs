@@ -7,15 +7,17 @@
 //! - `lists` applies random log entries to the state machine and to `model`, a naive second
 //!   implementation.
 //! - `record_store` hands records over to a store that fails, and compares every reply.
+//! - `shop` runs an application for a year, with jobs, deployments and restores, and audits it.
 //! - `fuzz` mutates bytes for every decoder. `malicious_peer` sends members messages that no
 //!   correct member sends.
 //!
 //! A run is a function of its seed: a test runs some seeds twice and compares every byte.
-//! A failure is one line with the seed, the commit and the command that reproduces it.
+//! A failure is printed with the seed, the commit and the command that reproduces it.
 //!
 //! ```text
 //! cargo xtask sim member --seeds 10000        one member alone
 //! cargo xtask sim cluster --seed 42 --trace   one cluster, with a line for each event
+//! cargo xtask sim shop --seed 7 --trace       one year in the shop, with the story of each order
 //! cargo xtask sim --help                      the other cases
 //! ```
 //!
@@ -37,5 +39,7 @@ pub mod model;
 pub mod oracle;
 pub mod random;
 pub mod record_store;
+pub mod shop;
+mod state;
 pub mod trace;
 pub mod world;

@@ -7,9 +7,10 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+use tenure_machine::CLUSTER_VERSION;
 use tenure_sim::trace::Counts;
 use tenure_sim::world::{self, Options};
-use tenure_sim::{fuzz, lists, malicious_peer, record_store};
+use tenure_sim::{fuzz, lists, malicious_peer, record_store, shop};
 
 /// Simulates Tenure with faults, and checks that it keeps its promises
 #[derive(clap::Parser)]
@@ -41,8 +42,9 @@ enum Tier {
 
 impl Tier {
     /// Uses Fibonacci hashing, because cases choose their scenario by a remainder of the seed.
-    fn of(seed: u64) -> Self {
-        if seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 61 == 0 { Self::First } else { Self::Second }
+    fn of(case: Case, seed: u64) -> Self {
+        let is_first = case == Case::Shop || seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 61 == 0;
+        if is_first { Self::First } else { Self::Second }
     }
 }
 
@@ -85,10 +87,14 @@ enum Case {
     PowerCut,
     /// A state whose records move to a record store that lags, fails, and loses writes
     Store,
+    /// A year in a shop, with jobs, deployments, outages and restores
+    Shop,
+    /// The same with the rules of cluster version 2, whose faults it must find. Not part of `all`
+    OldShop,
 }
 
 /// For each test case: the number of fixed seeds, and the number of seeds that vary with the code.
-const SEEDS: [(Case, u64, u64); 17] = [
+const SEEDS: [(Case, u64, u64); 19] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -106,7 +112,12 @@ const SEEDS: [(Case, u64, u64); 17] = [
     (Case::Rollback, 40, 10),
     (Case::PowerCut, 48, 0),
     (Case::Store, 80, 20),
+    (Case::Shop, SHOP_SEEDS, 0),
+    (Case::OldShop, 1_000, 0),
 ];
+
+/// These all belong to the first tier. Every pair of events must meet in so many seeds.
+const SHOP_SEEDS: u64 = 350;
 
 impl Case {
     /// Runs one seed of this case, and returns its counts or the reason for its failure.
@@ -122,6 +133,10 @@ impl Case {
             Self::Crash => simulate(seed % 4, Options { die_at: Some(seed / 4), ..alone }),
             Self::List => lists::run(seed, verbose),
             Self::Store => record_store::run(seed, verbose, None),
+            Self::Shop => {
+                shop::run(seed, shop::Options { cluster_version: CLUSTER_VERSION, verbose })
+            }
+            Self::OldShop => shop::run(seed, shop::Options { cluster_version: 2, verbose }),
             Self::Fuzz => fuzz::run(seed, verbose),
             Self::MaliciousPeer => malicious_peer::run(seed, verbose),
             Self::Cluster => simulate(seed, cluster),
@@ -159,6 +174,8 @@ impl Case {
             });
         let reason = match result {
             Ok(counts) => return Some(counts),
+            // The story of an order has a line for each event.
+            Err(story) if matches!(self, Self::Shop | Self::OldShop) => story,
             Err(reason) => shortened(&reason.replace('\n', " | ")),
         };
 
@@ -220,7 +237,7 @@ impl Summary {
                 if seed >= seeds.end {
                     return;
                 }
-                if tier.is_some_and(|tier| tier != Tier::of(seed)) {
+                if tier.is_some_and(|tier| tier != Tier::of(case, seed)) {
                     continue;
                 }
 
@@ -255,8 +272,9 @@ fn main() -> ExitCode {
     let mut summary = Summary::default();
     let began = Instant::now();
     let first_varying = first_varying_seed(&git("ls-tree -r --full-tree HEAD crates"));
-    let selected = SEEDS.into_iter().filter(|(listed, ..)| case == Case::All || *listed == case);
-    for (case, fixed, varying) in selected {
+    let is_selected = |listed| listed == case || (case == Case::All && listed != Case::OldShop);
+    for (case, fixed, varying) in SEEDS.into_iter().filter(|(listed, ..)| is_selected(*listed)) {
+        let passed_before = summary.passed;
         match (seed, seeds) {
             // One given seed, or a given number of consecutive seeds.
             (Some(seed), _) => summary.run(case, seed..seed + 1, tier, trace),
@@ -265,6 +283,12 @@ fn main() -> ExitCode {
             (None, None) => {
                 summary.run(case, 0..fixed, tier, trace);
                 summary.run(case, first_varying..first_varying + varying, tier, trace);
+            }
+        }
+        if case == Case::Shop && summary.passed - passed_before >= SHOP_SEEDS {
+            for pair in shop::missing_events(&summary.counts) {
+                println!("FAIL no order has met {pair}");
+                summary.failed += 1;
             }
         }
         println!(

@@ -1,6 +1,7 @@
 //! The record of a run: trace lines, which are hashed and optionally printed, and counters.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// The log of a run.
 #[derive(Default)]
@@ -49,9 +50,29 @@ impl Trace {
 pub struct Counts {
     sums: BTreeMap<&'static str, u64>,
     highest: BTreeMap<&'static str, u64>,
+    pairs: Pairs,
+}
+
+/// How often two events have met. Only the rarest pair is printed.
+#[derive(Clone, Default)]
+struct Pairs(BTreeMap<(&'static str, &'static str), u64>);
+
+impl fmt::Debug for Pairs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rarest = self.0.iter().min_by_key(|(_, count)| **count);
+        write!(f, "{} (the rarest: {rarest:?})", self.0.len())
+    }
 }
 
 impl Counts {
+    pub fn add_pair(&mut self, first: &'static str, second: &'static str) {
+        *self.pairs.0.entry((first, second)).or_default() += 1;
+    }
+
+    pub fn has_pair(&self, first: &'static str, second: &'static str) -> bool {
+        self.pairs.0.contains_key(&(first, second))
+    }
+
     pub fn add(&mut self, name: &'static str, n: u64) {
         *self.sums.entry(name).or_default() += n;
     }
@@ -64,6 +85,7 @@ impl Counts {
     pub fn merge(&mut self, other: &Self) {
         other.sums.iter().for_each(|(name, n)| self.add(name, *n));
         other.highest.iter().for_each(|(name, value)| self.record_max(name, *value));
+        other.pairs.0.iter().for_each(|(pair, n)| *self.pairs.0.entry(*pair).or_default() += n);
     }
 
     pub fn sum(&self, name: &str) -> u64 {

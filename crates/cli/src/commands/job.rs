@@ -91,8 +91,8 @@ pub(crate) enum JobCommand {
     Retry {
         #[command(flatten)]
         job: JobArg,
-        /// Retry it even if the record of a `once` in its handler may have expired, so that this
-        /// work would run again
+        /// Retry it even if its time to live is over, or if the record of a `once` in its handler
+        /// may have expired, so that this work would run again
         #[arg(long)]
         force: bool,
     },
@@ -404,6 +404,9 @@ fn next_action(job: &v1::Job) -> Option<String> {
              the value yourself: `{tenure} job retry {id}` lets the job finish without it",
             operands([&job.queue])
         ),
+        "dead" if job.reason == "its time to live has ended" => {
+            format!("`{tenure} job retry {id} --force` runs it all the same")
+        }
         "dead" if !job.details_expired => format!("`{tenure} job retry {id}` tries it again"),
         _ => return None,
     })
@@ -496,6 +499,12 @@ async fn retry(client: &Client, job: v1::Job, force: bool) -> CommandResult {
              --force` runs it all the same",
             command_prefix()
         );
+        return Err(Failure::new(exit::CONFLICT, reason).hint(hint));
+    }
+
+    if reply.expired.is_some() {
+        let reason = format!("cannot retry job {title}: its time to live is over");
+        let hint = format!("`{} job retry {id} --force` runs it all the same", command_prefix());
         return Err(Failure::new(exit::CONFLICT, reason).hint(hint));
     }
 

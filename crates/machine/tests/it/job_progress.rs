@@ -135,6 +135,40 @@ fn a_job_no_longer_expires_once_the_step_that_did_nothing_has_succeeded() {
 }
 
 #[test]
+fn a_ready_job_expires_after_a_decision_that_nothing_was_done() {
+    let decisions =
+        [(Decision::Release(true), "dead"), (Decision::Complete(m!(IdempotencyResult)), "ready")];
+    for (decision, expected) in decisions {
+        let (mut log, job) = offer_for_a_minute();
+        fail_charge(&mut log, &job, How::Unknown(true));
+        log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 0u64));
+
+        log.run(of_step!(IdempotencyReconcileRequest, job, "charge", decision: decision));
+        pass(&mut log, MINUTE_MS);
+
+        assert_eq!(state(&log), expected);
+    }
+}
+
+#[test]
+fn a_redrive_keeps_the_time_to_live_unless_it_is_forced() {
+    let (mut log, job) = offer_for_a_minute();
+    reject(&mut log, &job);
+    log.run(m!(RedriveRequest, queue: "q"));
+    pass(&mut log, MINUTE_MS);
+    assert_eq!(state(&log), "dead");
+
+    let Ok(CallReply::JobRedrive(reply)) = call(&mut log, m!(RedriveRequest, queue: "q")) else {
+        panic!("the redrive is refused");
+    };
+    assert_eq!((reply.count, reply.expired), (0, Some(1)));
+
+    log.run(m!(RedriveRequest, queue: "q", ids: [job.id], force: true));
+    pass(&mut log, DAY_MS);
+    assert_eq!(state(&log), "ready");
+}
+
+#[test]
 fn a_decision_that_nothing_was_done_lets_an_overdue_job_expire() {
     let (mut log, job) = offer_for_a_minute();
     let attempt = begin_charge(&mut log, &job);

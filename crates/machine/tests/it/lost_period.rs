@@ -448,3 +448,97 @@ fn marks_and_repairs_need_the_permission_to_manage() {
         assert_eq!(reply.is_ok(), user == "ops", "{op:?}");
     }
 }
+
+#[test]
+fn a_lost_job_expires_once_its_first_step_is_known_not_to_be_done() {
+    let mut log = restored(&mut with_empty_queue(), true);
+    let job = m!(NewJob, key: "k", ttl_ms: HOUR_MS);
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [job], repair: true));
+    resume(&mut log);
+    pass(&mut log, DAY_MS);
+
+    let job = next(&mut log);
+    let step =
+        of_step!(IdempotencyBeginRequest, job, "mail", job_id: &job.id, job_token: job.token);
+    assert_refused(call(&mut log, step), "NeedsReconcile");
+    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
+    assert_eq!(state(&log), "needs-decision");
+
+    log.run(of_step!(IdempotencyReconcileRequest, job, "mail", decision: Decision::Release(true)));
+    pass(&mut log, 0);
+    assert_eq!(state(&log), "dead");
+}
+
+#[test]
+fn a_worker_that_was_frozen_across_a_restore_can_finish_but_not_begin() {
+    let mut backup = Log::current();
+    let request = m!(IdempotencyBeginRequest, key: "k");
+    let Ok(Begun::Granted(granted)) = begin(&mut backup, request) else { panic!("no attempt") };
+    let heartbeat = m!(IdempotencyHeartbeatRequest, key: "k", attempt: granted.attempt);
+
+    // No other attempt can have begun while the lease was running.
+    restored_after(&mut backup.fork(), 1_000).run(heartbeat.clone());
+
+    let mut log = restored_after(&mut backup, HOUR_MS);
+    resume(&mut log);
+    for _ in 0..2 {
+        assert_refused(call(&mut log, heartbeat.clone()), "Fenced");
+        pass(&mut log, HOUR_MS / 2);
+    }
+
+    // The worker may be in the middle of its work, so nobody else gets the key.
+    let other = begin(&mut log, m!(IdempotencyBeginRequest, key: "k"));
+    assert!(matches!(other, Ok(Begun::InFlight(_))), "{other:?}");
+    log.run(m!(IdempotencyCompleteRequest, key: "k", attempt: granted.attempt));
+}
+
+#[test]
+fn settle_is_not_asked_about_a_step_that_may_have_had_another_name() {
+    for (has_patch, code) in [(false, "NeedsReconcile"), (true, "InFlight")] {
+        let mut log = restored(&mut with_job(m!(NewJob)), true);
+        mark(&mut log, m!(BackupMarkDoneRequest, queue: "q", partly: true));
+        resume(&mut log);
+        let job = next(&mut log);
+        if has_patch {
+            log.run(m!(JobPatchRequest, id: &job.id, token: job.token, name: "rename"));
+        }
+
+        let step = of_step!(
+            IdempotencyBeginRequest, job, "ship",
+            job_id: &job.id, job_token: job.token, has_settle: true
+        );
+        assert_refused(call(&mut log, step.clone()), code);
+        assert_eq!(log.machine.unknown_outcomes(), 1);
+
+        let decision = Decision::Release(true);
+        log.run(of_step!(IdempotencyReconcileRequest, job, "ship", decision: decision));
+        assert!(matches!(begin(&mut log, step), Ok(Begun::Granted(it)) if !it.may_have_run));
+    }
+}
+
+#[test]
+fn the_settle_of_a_cleanup_decides_no_step_of_a_job_with_new_effect_keys() {
+    for (key, outcome) in [("other", "no-effect"), ("", "unknown")] {
+        let mut log = restored(&mut with_job(m!(NewJob)), true);
+        let repair = m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: key)], repair: true);
+        let Ok(CallReply::JobEnqueue(added)) = call(&mut log, repair) else { panic!("no job") };
+        log.run(m!(JobCancelRequest, id: &added.jobs[0].id));
+        resume(&mut log);
+
+        let cleanup = receive(&mut log, "cleanups").remove(0);
+        let not_done = m!(
+            IdempotencyReconcileRequest,
+            scope: "job-steps/", key: "charge", decision: Decision::Release(true)
+        );
+        let question = m!(
+            StepOutcomeRequest,
+            id: &cleanup.id, token: cleanup.token, name: "charge", decision: Box::new(not_done)
+        );
+
+        let reply = call(&mut log, question);
+        assert!(
+            matches!(&reply, Ok(CallReply::StepOutcome(it)) if it.outcome == outcome),
+            "{reply:?}"
+        );
+    }
+}

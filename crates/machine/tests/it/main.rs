@@ -29,6 +29,7 @@ mod missed_ticks;
 mod native;
 mod outages;
 mod outside_view;
+mod owners;
 mod retry_period;
 mod sales;
 mod script;

@@ -334,3 +334,26 @@ fn keys_that_block_a_caller_are_listed_before_abandoned_retries() {
     }
     assert_eq!((log.machine.unknown_outcomes(), log.machine.blocking_outcomes()), (4, 2));
 }
+
+#[test]
+fn a_frozen_repeat_is_not_revived_after_the_period() {
+    for (is_repeat, frozen_ms, is_revived) in
+        [(true, HOUR_MS, true), (true, DAY_MS, false), (false, DAY_MS, true)]
+    {
+        let mut log = cluster_of_version(CLUSTER_VERSION);
+        if is_repeat {
+            time_out(&mut log, payment());
+        }
+        let Ok(Begun::Granted(granted)) = begin(&mut log, payment()) else { panic!("no attempt") };
+        let heartbeat = m!(IdempotencyHeartbeatRequest, key: "pay", attempt: granted.attempt);
+
+        let mut after_outage = log.fork();
+        restart_at(&mut after_outage, TODAY.0 + frozen_ms);
+        pass(&mut log, frozen_ms);
+
+        for mut log in [log, after_outage] {
+            assert_eq!(log.submit(Txn::of(heartbeat.clone().into())).is_ok(), is_revived);
+            log.run(m!(IdempotencyCompleteRequest, key: "pay", attempt: granted.attempt));
+        }
+    }
+}

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure_cron::Calendar;
+use tenure_cron::{Calendar, is_ahead, tick_of};
 use tenure_machine::{
     DueSchedule, Machine, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome,
     TickRange, Txn,
@@ -173,7 +173,7 @@ impl ScheduleRunner {
     /// Proposes a tick. Returns the tick, `None` if it was not new, or the reason why it was
     /// refused.
     async fn tick(&self, due: &DueSchedule, now: u64) -> Result<Option<ScheduleTick>, String> {
-        let tick = tick_of(due, now, self.cluster.lost_until)?;
+        let tick = run_blocking(|| tick_of(due, now, self.cluster.lost_until))?;
         let proposed = match self.cluster.version {
             ..2 => ScheduleTick { missed: None, recovers: false, ..tick.clone() },
             _ => tick.clone(),
@@ -252,119 +252,5 @@ impl ScheduleRunner {
                 self.backoff.insert(key, backoff);
             }
         }
-    }
-}
-
-/// The tick to propose for a due schedule, or an error if this member cannot evaluate the
-/// schedule's calendar.
-fn tick_of(due: &DueSchedule, now: u64, lost_until: u64) -> Result<ScheduleTick, String> {
-    let Schedule { plan, changed, last, next, started, .. } = &due.schedule;
-    let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;
-    let (at, run) = match next {
-        // The schedule starts when it was put or resumed, even if no leader could act since. It
-        // never restarts before its last tick, unless that tick came from a wrong clock.
-        _ if is_ahead(&calendar, *last, now) => (now, false),
-        None if started.0 == 0 => (now.max(*last), false),
-        None => (started.0.min(now).max(*last), false),
-        Some(next) if *next <= lost_until => {
-            (calendar.last_until(*next, lost_until.min(now)), false)
-        }
-        Some(next) => {
-            let at = calendar.last_until(*next, now);
-            (at, plan.grace_ms == 0 || now.saturating_sub(at) <= plan.grace_ms)
-        }
-    };
-
-    // The due ticks before the one that runs are missed, or all of them if none runs.
-    let first_due = next.filter(|_| !is_ahead(&calendar, *last, now));
-    let missed = first_due.filter(|first| !run || *first < at).map(|first| {
-        let last = if run { calendar.last_until(first, at - 1) } else { at };
-        TickRange { first, last, count: run_blocking(|| calendar.count_until(first, last)) }
-    });
-
-    // With an interval or a grace period, no single tick matters to the owner of the schedule.
-    let has_missed = missed.is_some() || due.schedule.has_missed();
-    let recovers = has_missed && (calendar.is_interval() || plan.grace_ms > 0);
-
-    let next = calendar.next_after(at).ok_or("the calendar has no more ticks")?;
-    let name = due.name.clone();
-    Ok(ScheduleTick { name, changed: *changed, seen: *last, at, run, next, missed, recovers })
-}
-
-/// True if the last tick is so far ahead of the clock that it must come from a wrong clock.
-fn is_ahead(calendar: &Calendar, last: u64, now: u64) -> bool {
-    last.saturating_sub(now) > calendar.max_clock_skew_ms()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use tenure_wire::tenure::v1;
-
-    use super::*;
-
-    fn due(calendar: &str, grace_ms: u64, last: u64, next: Option<u64>) -> DueSchedule {
-        let plan = v1::Schedule { calendar: calendar.into(), grace_ms, ..Default::default() };
-        let schedule = Schedule {
-            plan: Arc::new(plan),
-            changed: Revision(2),
-            last,
-            next,
-            ..Schedule::default()
-        };
-        DueSchedule { namespace: NamespaceId::DEFAULT, name: "s".into(), schedule }
-    }
-
-    #[test]
-    fn only_the_last_tick_runs_and_only_within_its_grace() {
-        let check = |due: &DueSchedule, now: u64, expected: (u64, bool, u64)| {
-            let tick = tick_of(due, now, 0).unwrap();
-            assert_eq!((tick.at, tick.run, tick.next), expected, "{due:?} at {now}");
-        };
-        // A new schedule counts from now. A schedule that is a little ahead counts from its last
-        // tick.
-        check(&due("@every 5s", 60_000, 0, None), 1_000, (1_000, false, 6_000));
-        check(&due("@every 5s", 60_000, 1_900, None), 1_000, (1_900, false, 6_900));
-        // If the last tick is further ahead, the clock was wrong: see cron(8) on time changes of
-        // less than three hours.
-        check(&due("@every 5s", 60_000, 9_000, Some(14_000)), 1_000, (1_000, false, 6_000));
-        check(&due("* * * * *", 60_000, 600_000, Some(660_000)), 61_000, (61_000, false, 120_000));
-        assert!(!is_ahead(&Calendar::read("0 2 * * *", "").unwrap(), 7_200_000, 1_000));
-        let daily = due("0 4 * * *", 60_000, 14_400_000, Some(100_800_000));
-        check(&daily, 1_000, (1_000, false, 14_400_000));
-        check(&due("* * * * *", 60_000, 0, None), 61_000, (61_000, false, 120_000));
-        let skip = due("* * * * *", 60_000, 60_000, Some(120_000));
-        check(&skip, 120_000, (120_000, true, 180_000));
-        check(&skip, 250_000, (240_000, true, 300_000));
-        let daily = due("@daily", 60_000, 0, Some(86_400_000));
-        check(&daily, 86_460_000, (86_400_000, true, 172_800_000));
-        check(&daily, 86_460_001, (86_400_000, false, 172_800_000));
-        let once = due("@daily", 0, 0, Some(86_400_000));
-        check(&once, 300_000_000, (259_200_000, true, 345_600_000));
-        assert!(tick_of(&due("nonsense", 60_000, 0, None), 0, 0).is_err());
-    }
-
-    #[test]
-    fn a_calendar_counts_from_its_start_however_late_the_leader_sees_it() {
-        let mut new = due("* * * * *", 0, 0, None);
-        new.schedule.started = tenure_machine::WallTime(1_000);
-
-        let tick = tick_of(&new, 900_000, 0).unwrap();
-
-        assert_eq!((tick.at, tick.run, tick.next), (1_000, false, 60_000));
-    }
-
-    #[test]
-    fn due_ticks_that_do_not_run_are_missed() {
-        let missed = |calendar, grace_ms, now| {
-            let tick = tick_of(&due(calendar, grace_ms, 0, Some(60_000)), now, 0).unwrap();
-            tick.missed.map(|ticks| (ticks.first, ticks.last, ticks.count, tick.recovers))
-        };
-
-        assert_eq!(missed("* * * * *", 0, 119_999), None);
-        assert_eq!(missed("* * * * *", 0, 250_000), Some((60_000, 180_000, 3, false)));
-        assert_eq!(missed("* * * * *", 1_000, 250_000), Some((60_000, 240_000, 4, true)));
-        assert_eq!(missed("@every 1m", 0, 120_000), Some((60_000, 60_000, 1, true)));
     }
 }

@@ -3,6 +3,7 @@
 #[cfg(debug_assertions)]
 mod bugs;
 mod equal;
+mod shop;
 
 #[test]
 fn a_malicious_peer_stops_no_member_and_loses_no_acknowledged_write() {

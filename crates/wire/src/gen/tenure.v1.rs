@@ -2395,7 +2395,7 @@ pub struct RedriveRequest {
     #[prost(bool, tag = "13")]
     pub steps_changed: bool,
     /// With `ids`: also redrive a job whose handler has used an idempotency record that may have
-    /// expired. That work would then run again.
+    /// expired. That work would then run again. The job also loses its `ttl_ms`, even if that is over.
     #[prost(bool, tag = "16")]
     pub force: bool,
     #[prost(string, tag = "14")]
@@ -2432,6 +2432,10 @@ pub struct SweepReply {
     /// used may have expired. Absent if there are none.
     #[prost(uint64, optional, tag = "8")]
     pub expired_records: ::core::option::Option<u64>,
+    /// For Redrive: how many jobs were left alone because their `ttl_ms` is over. Absent if there are
+    /// none.
+    #[prost(uint64, optional, tag = "9")]
+    pub expired: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeRequest {
@@ -3884,7 +3888,10 @@ pub struct IdempotencyBeginRequest {
     #[prost(uint64, tag = "10")]
     pub key_retention_ms: u64,
     /// A description of the request or its sender that appears in lists, such as `POST /orders`.
-    /// At most 256 bytes, no control characters.
+    /// At most 256 bytes, no control characters. It can end with the marks ` operation:VALUE` and
+    /// ` owner:VALUE`, each with 16 hexadecimal digits or `none`. While the outcome is unknown, the
+    /// record keeps such a note, and a request with another value for one of its marks gets CONFLICT,
+    /// with the mark's name in the fact `differs`.
     #[prost(string, tag = "11")]
     pub note: ::prost::alloc::string::String,
     /// The caller settles a grant with `may_have_run` before it does the work. Later grants of this

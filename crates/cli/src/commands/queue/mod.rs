@@ -371,8 +371,15 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                     command_prefix()
                 );
             }
-            let skipped =
-                total.skipped + total.with_cleanup() + total.overtaken() + total.expired_records();
+            if let Some(count) = total.expired {
+                err!(
+                    "note: jobs whose time to live is over were skipped ({count}). `{} job retry \
+                     JOB --force` runs one all the same",
+                    command_prefix()
+                );
+            }
+            let expired = total.expired() + total.expired_records();
+            let skipped = total.skipped + total.with_cleanup() + total.overtaken() + expired;
             show::<v1::SweepReply>(queue, || out!("redriven {}, skipped {skipped}", total.count))
         }
         QueueCommand::Retry { queue, contains, rate } => {
@@ -439,6 +446,7 @@ async fn redrive(
     let mut with_cleanup = 0;
     let mut overtaken = 0;
     let mut expired_records = 0;
+    let mut expired = 0;
     loop {
         let part = client.change(request.clone()).await?;
         request.before += part.count;
@@ -446,6 +454,7 @@ async fn redrive(
         with_cleanup += part.with_cleanup();
         overtaken += part.overtaken();
         expired_records += part.expired_records();
+        expired += part.expired();
         if part.next.is_empty() {
             let all = v1::SweepReply {
                 count: request.before,
@@ -453,6 +462,7 @@ async fn redrive(
                 with_cleanup: (with_cleanup > 0).then_some(with_cleanup),
                 overtaken: (overtaken > 0).then_some(overtaken),
                 expired_records: (expired_records > 0).then_some(expired_records),
+                expired: (expired > 0).then_some(expired),
                 ..part
             };
             replace_response(&all);

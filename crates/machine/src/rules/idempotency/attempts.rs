@@ -351,6 +351,9 @@ impl Commit<'_> {
             record.retention_ms = record.retention_ms.max(previous.retention_ms);
             record.key_retention_ms = record.key_retention_ms.max(previous.key_retention_ms);
             record.decided_by.clone_from(&previous.decided_by);
+            if self.m.keeps_note(previous) {
+                record.note.clone_from(&previous.note);
+            }
         }
         record
     }

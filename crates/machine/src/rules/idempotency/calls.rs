@@ -17,6 +17,7 @@ use super::checks::{
 };
 use super::replies::{begin_reply, fenced, needs_reconcile, refuse_repeat, replay, running};
 use super::retry_period::check_retry_period;
+use super::revival::REPORT_WAIT_MS;
 use super::{BODY_BYTES, HEADER_BYTES, NOTE_BYTES, RETENTION_MS, object_name};
 use crate::commit::Commit;
 use crate::entry::calls::Call;
@@ -155,9 +156,18 @@ fn run_begin(
         return Ok(begin_reply(begin, BeginResult::Replay(replay)));
     }
 
+    // Another owner's request leaves an unknown outcome as it is. It may wait for a running
+    // attempt, which can still free the key.
+    let key = commit.idempotency_key(&begin.scope, &begin.key)?;
+    if let Some(record) = commit.object::<IdempotencyRecord>(&key)
+        && record.phase() != Some(AttemptPhase::Running)
+        && record.fingerprint_mismatch(begin).is_none()
+    {
+        commit.m.check_owner(record, begin)?;
+    }
+
     // The caller's settings may lengthen the retention, or make an unknown outcome need a decision.
     // If the call is alone in its transaction, both changes stay even if it is refused below.
-    let key = commit.idempotency_key(&begin.scope, &begin.key)?;
     commit.check_once_of_job(&key, begin)?;
     commit.admit_child_record(&key, begin)?;
     let is_extended = commit.extend_retention(&key, begin);
@@ -342,6 +352,8 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
             return Err(fenced(&self.key, self.attempt, Some(&record), commit.m.stamp));
         }
 
+        let revival = commit.m.check_revival(&self.key, &record, &open);
+
         // The heartbeat revives an attempt whose lease has expired, because no newer attempt has
         // replaced it. That reserves the memory for its result again.
         let reserve = RESULT_RESERVED_BYTES as u64;
@@ -356,7 +368,8 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         if let Some(Ok(policy)) = self.on_unknown.map(OnUnknown::try_from) {
             open.on_unknown = policy;
         }
-        open.until = commit.m.stamp.plus(open.lease_ms);
+        let kept_ms = if revival.is_ok() { open.lease_ms } else { REPORT_WAIT_MS };
+        open.until = commit.m.stamp.plus(kept_ms);
 
         let attempt_ttl_ms = open.lease_ms;
         commit.put_object(
@@ -366,6 +379,9 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         if let Some(job) = owner {
             commit.postpone_cleanup_of(job);
         }
+
+        commit.keeps_changes = revival.is_err() && commit.alone;
+        revival?;
         Ok(v1::IdempotencyHeartbeatReply { attempt_ttl_ms, ..Default::default() })
     }
 }

@@ -67,9 +67,11 @@ mod calls;
 mod checks;
 mod deletion;
 mod marks;
+mod owners;
 mod record;
 mod replies;
 mod retry_period;
+mod revival;
 mod undecided;
 mod waiters;
 

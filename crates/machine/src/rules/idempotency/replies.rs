@@ -87,6 +87,9 @@ pub(super) fn refuse_repeat(
     record: &IdempotencyRecord,
     machine: &Machine,
 ) -> Rejection {
+    if let Err(refusal) = machine.check_owner(record, begin) {
+        return refusal.into();
+    }
     needs_reconcile(&begin.key, record, machine.stamp, machine.missed_period_ms(record, begin))
 }
 

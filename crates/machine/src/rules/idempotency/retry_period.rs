@@ -49,7 +49,9 @@ fn requested_ms(begin: &Begin) -> u64 {
 impl Machine {
     /// Whether `begin` may repeat the unknown outcome of this record without a decision.
     pub(super) fn may_repeat(&self, record: &IdempotencyRecord, begin: &Begin) -> bool {
-        begin.on_unknown() == OnUnknown::Retry && self.missed_period_ms(record, begin).is_none()
+        begin.on_unknown() == OnUnknown::Retry
+            && self.missed_period_ms(record, begin).is_none()
+            && self.check_owner(record, begin).is_ok()
     }
 
     /// The length of the period, if it alone keeps `begin` from repeating the work.
@@ -66,8 +68,11 @@ impl Machine {
     pub(super) fn is_retry_over(&self, record: &IdempotencyRecord) -> bool {
         let RecordState::Open(open) = &record.state else { return false };
         let has_ended = open.phase != AttemptPhase::Running;
-        let is_over = self.open_period(record).is_some_and(|period| self.is_over(period));
-        open.has_refused_retry || (has_ended && is_over)
+        open.has_refused_retry || (has_ended && self.is_period_over(record))
+    }
+
+    pub(super) fn is_period_over(&self, record: &IdempotencyRecord) -> bool {
+        self.open_period(record).is_some_and(|period| self.is_over(period))
     }
 
     /// The period that a new attempt stores.

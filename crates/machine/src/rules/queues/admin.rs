@@ -149,6 +149,7 @@ struct RedriveTally {
     with_cleanup: u64,
     overtaken: u64,
     expired_records: u64,
+    expired: u64,
     /// The groups in which a job may have become ready.
     groups: BTreeSet<Arc<str>>,
     /// The first job that had the merge key of a dead one.
@@ -261,6 +262,15 @@ impl Rule for v1::RedriveRequest {
             }
             job.set_redrive_deadline(commit.m, self.force);
 
+            if self.force || !commit.m.has(Feature::RedrivesExpire) {
+                job.remove_time_to_live();
+            }
+            commit.update_expiry(&job_key, &mut job);
+            if job.end_of_life().is_some_and(|end| end <= commit.m.age()) {
+                tally.expired += 1;
+                continue;
+            }
+
             let has_missed_value = job.has_died_of_unread_value();
             if has_missed_value && is_reviewed {
                 job.waive_missed_values();
@@ -292,8 +302,9 @@ impl Rule for v1::RedriveRequest {
         let reply = sweep_reply(tally.count, tally.with_cleanup, next);
         let overtaken = (tally.overtaken > 0).then_some(tally.overtaken);
         let expired_records = (tally.expired_records > 0).then_some(tally.expired_records);
+        let expired = (tally.expired > 0).then_some(tally.expired);
         let skipped = tally.skipped;
-        Ok(v1::SweepReply { key_holder, overtaken, expired_records, skipped, ..reply })
+        Ok(v1::SweepReply { key_holder, overtaken, expired_records, expired, skipped, ..reply })
     }
 }
 
@@ -510,10 +521,6 @@ impl Commit<'_> {
         job.queue = number;
         job.reset_attempts();
         job.release_count = 0;
-        // The time to live does not apply again after a redrive.
-        if let Some(options) = job.options.as_mut().filter(|options| options.ttl_ms > 0) {
-            Arc::make_mut(options).ttl_ms = 0;
-        }
 
         job.state = match delay_ms {
             // A redriven job of a group must wait for its turn. `advance_group`

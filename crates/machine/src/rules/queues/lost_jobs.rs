@@ -7,6 +7,10 @@
 //! instead if the job has its old effect keys, and the period of `RETRY` has not passed since the
 //! backup. `SKIP` does not apply, because most of these steps have never begun.
 //!
+//! At a patch, the lost attempt may have taken the other branch, which has another name for the
+//! same work. And a job without a key gets new effect keys. Neither `RETRY` nor `settle` would find
+//! the effect then, so a person must decide.
+//!
 //! Its cleanup inherits the doubt. A lost cleanup itself cannot be marked, because its job would
 //! still run again.
 
@@ -25,13 +29,16 @@ use crate::rules::marks::Marked;
 use crate::rules::queues::finish::JobOutcome;
 use crate::rules::queues::job::{check_queue_name, job_id};
 use crate::rules::queues::selector::JobSelector;
-use crate::rules::queues::steps::open;
+use crate::rules::queues::steps::{open, step_name};
 use crate::rules::work_keys::{ANY_CONTENT, MARK, WorkEnd, check_key};
 use crate::tables::schema::{
     AttemptPhase, DEAD, DONE, IdempotencyRecord, Job, ObjectKey, OpenRecord, Queue, RecordState,
     RecordTombstone, RetryPeriod, WorkKey,
 };
 use crate::types::Revision;
+
+/// The lease of a lost attempt. Zero would stand for a decision that has been made.
+pub(super) const LOST_LEASE_MS: u64 = 1;
 
 pub(in crate::rules) fn check_marked_job(mark: &MarkDone, key: &str) -> Result<(), RuleError> {
     check_queue_name("queue", &mark.queue)?;
@@ -143,6 +150,7 @@ impl Commit<'_> {
         let since = self.m.lost_since();
         let lost_since = &mut Arc::make_mut(job.options.get_or_insert_default()).lost_since;
         *lost_since = Some(lost_since.map_or(since, |earlier| earlier.min(since)));
+        self.update_expiry(&key, &mut job);
         self.put_object(&key, job);
     }
 
@@ -167,15 +175,9 @@ impl Commit<'_> {
 
         let RecordState::Open(open) = &mut record.state else { return };
         open.job = Some(Box::new(self.step_owner(id)));
-        // A lease of zero would stand for a decision that has been made.
-        open.lease_ms = 1;
+        open.lease_ms = LOST_LEASE_MS;
 
-        // The lost attempt may have taken another branch at a patch, with another name for this
-        // work.
-        let is_same_job =
-            job.work_key().is_some() || Revision(id.revision) < self.m.lost_period_end();
-        let has_old_effect_key = is_same_job && job.patches().is_empty();
-        if begin.on_unknown() == OnUnknown::Retry && has_old_effect_key {
+        if begin.on_unknown() == OnUnknown::Retry && self.has_old_effect_keys(id, job) {
             open.phase = AttemptPhase::Abandoned;
             open.on_unknown = OnUnknown::Retry;
             let period = self.m.next_retry_period(None, begin);
@@ -184,5 +186,43 @@ impl Commit<'_> {
 
         self.put_object(key, record);
         self.keeps_changes = self.alone;
+    }
+
+    /// Keeps `settle` from looking a lost attempt up under an effect key that it may not have had.
+    pub(super) fn check_can_settle(
+        &self,
+        id: JobId,
+        key: &ObjectKey,
+        begin: &Begin,
+    ) -> Result<(), RuleError> {
+        let is_lost = |step: &OpenRecord| {
+            step.lease_ms == LOST_LEASE_MS && step.phase == AttemptPhase::NeedsReconcile
+        };
+        if !begin.has_settle || !self.object(key).and_then(open).is_some_and(is_lost) {
+            return Ok(());
+        }
+        let job = self.object::<Job>(&id.key(key.namespace()));
+        if job.is_none_or(|job| job.lost_since().is_none() || self.has_old_effect_keys(id, job)) {
+            return Ok(());
+        }
+
+        // A client only asks `settle` after NEEDS_RECONCILE.
+        let name = step_name(&begin.key);
+        let reason = format!(
+            "step `{name}` may have run in the period that a restore has lost, under another effect \
+             key, which `settle` would not find: check whether it did, and decide with `tenure job \
+             reconcile {id}`"
+        );
+        Err(RuleError::new(RuleErrorCode::InFlight, reason).fact("step", name))
+    }
+
+    fn has_old_effect_keys(&self, id: JobId, job: &Job) -> bool {
+        !self.replaces_keyless_job(id, job) && job.patches().is_empty()
+    }
+
+    /// Whether an operator has added this job for a lost one, whose effect key it cannot have.
+    pub(super) fn replaces_keyless_job(&self, id: JobId, job: &Job) -> bool {
+        let is_new = Revision(id.revision) >= self.m.lost_period_end();
+        job.lost_since().is_some() && job.work_key().is_none() && is_new
     }
 }

@@ -9,19 +9,36 @@
 //!
 //! Steps are separate objects, so the job stores both facts whenever a delivery ends.
 
+use std::sync::Arc;
+
 use crate::commit::Commit;
 use crate::release::Feature;
 use crate::rules::queues::job::max_attempts;
 use crate::rules::queues::steps::open;
-use crate::tables::schema::{Job, ObjectKey};
+use crate::state::Machine;
+use crate::tables::schema::{IdempotencyRecord, Job, ObjectKey};
 
 impl Job {
+    pub(super) fn remove_time_to_live(&mut self) {
+        if let Some(options) = self.options.as_mut().filter(|options| options.ttl_ms > 0) {
+            Arc::make_mut(options).ttl_ms = 0;
+        }
+    }
+
     /// Gives the job all its attempts back.
     pub(super) fn reset_attempts(&mut self) {
         self.attempt = 0;
         if self.uncounted_attempts() > 0 {
             self.steps_mut().uncounted_attempts = 0;
         }
+    }
+}
+
+impl Machine {
+    /// Whether the job has a time to live that depends on what its steps have done.
+    pub(super) fn tracks_expiry(&self, job: &Job) -> bool {
+        let has_ttl = job.options.as_ref().is_some_and(|options| options.ttl_ms > 0);
+        has_ttl && self.has(Feature::ExpiryWithoutEffect)
     }
 }
 
@@ -49,13 +66,19 @@ impl Commit<'_> {
 
     /// Decides again whether the job's time to live applies. Returns whether that has changed.
     pub(super) fn update_expiry(&self, job_key: &ObjectKey, job: &mut Job) -> bool {
-        let has_ttl = job.options.as_ref().is_some_and(|options| options.ttl_ms > 0);
-        let steps = job.steps().filter(|_| has_ttl && self.m.has(Feature::ExpiryWithoutEffect));
+        let steps = job.steps().filter(|_| self.m.tracks_expiry(job));
         let Some(could_expire) = steps.map(|steps| steps.can_expire) else { return false };
 
         self.meter.charge_reads(job.step_count() as _);
         let records = self.m.step_records(job_key, job);
-        let can_expire = !records.iter().any(|(_, step)| self.m.may_have_had_effect(step));
+        let has_effect = records.iter().any(|(_, step)| self.m.may_have_had_effect(step));
+
+        // Steps run in order. So a lost attempt has done nothing if someone has checked the first.
+        let is_checked = |step: &IdempotencyRecord| open(step).is_some_and(|step| step.is_settled);
+        let is_in_doubt =
+            job.lost_since().is_some() && !records.first().is_some_and(|(_, it)| is_checked(it));
+
+        let can_expire = !has_effect && !is_in_doubt;
         if can_expire != could_expire {
             job.steps_mut().can_expire = can_expire;
         }

@@ -22,6 +22,7 @@ use crate::entry::texts;
 use crate::release::Feature;
 use crate::rules::calls::Rule;
 use crate::rules::idempotency::{RETENTION_DEFAULT_MS, running};
+use crate::rules::queues::lost_jobs::LOST_LEASE_MS;
 use crate::rules::queues::steps::{
     KEPT_WITH_JOB_MS, NOTE_START, is_step_name, is_unresolved, may_be_disproved, open,
 };
@@ -288,6 +289,13 @@ impl Commit<'_> {
         let Some(record) = self.own_record(step) else { return Ok(()) };
         let is_current = decision.attempt.is_none_or(|attempt| attempt == record.attempt.0);
         if !is_current || !is_unresolved(record) {
+            return Ok(());
+        }
+
+        // `settle` has looked for an effect key that the lost attempt never had.
+        let job = self.object::<Job>(&step.job.id.key(self.txn.namespace));
+        let is_lost = open(record).is_some_and(|open| open.lease_ms <= LOST_LEASE_MS);
+        if is_lost && job.is_some_and(|job| self.replaces_keyless_job(step.job.id, job)) {
             return Ok(());
         }
 

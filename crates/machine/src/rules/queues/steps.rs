@@ -405,6 +405,7 @@ impl Commit<'_> {
         let retention_ms = Some(KEPT_WITH_JOB_MS);
         let begin = Begin { note, retention_ms, key_retention_ms: 0, ..begin.clone() };
         self.doubt_step(id, &record_key, &begin);
+        self.check_can_settle(id, &record_key, &begin)?;
         Ok(begin)
     }
 
@@ -477,8 +478,24 @@ impl Commit<'_> {
 
     /// Ends the pause of the job that waits for this unfinished record, if any.
     pub(in crate::rules) fn wake_job_of_record(&mut self, key: &ObjectKey) {
+        self.review_expiry(key);
         self.wake_job_of_step(key);
         self.wake_job_of_once(key);
+    }
+
+    /// This step may turn out to have done nothing, so its job checks again at its expiry. A job
+    /// that is running does so when its delivery ends.
+    fn review_expiry(&mut self, key: &ObjectKey) {
+        let owner = self.object(key).and_then(open).and_then(|step| step.job.as_ref());
+        let Some(job_key) = owner.map(|owner| owner.id.key(key.namespace())) else { return };
+        let Some(job) = self.object::<Job>(&job_key) else { return };
+
+        let is_exempt = job.steps().is_some_and(|steps| !steps.can_expire);
+        if is_exempt && job.state.is_pending() && self.m.tracks_expiry(job) {
+            let mut job = job.clone();
+            job.steps_mut().can_expire = true;
+            self.put_object(&job_key, job);
+        }
     }
 
     /// A step that runs beside another must not end that one's snooze or backoff.

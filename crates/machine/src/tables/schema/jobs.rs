@@ -761,8 +761,7 @@ impl Job {
     /// effect or a wait has begun, because it must be able to finish or undo its work.
     pub(crate) fn end_of_life(&self) -> Option<Age> {
         let ttl_ms = self.options.as_ref().map(|options| options.ttl_ms).filter(|ms| *ms > 0)?;
-        let has_effect =
-            self.steps().is_some_and(|steps| !steps.can_expire) || self.lost_since().is_some();
+        let has_effect = self.steps().map_or(self.lost_since().is_some(), |it| !it.can_expire);
         let has_waited = self.waits().iter().any(|wait| wait.timer.is_some());
         (!has_effect && !has_waited).then(|| self.enqueued_age.plus(ttl_ms))
     }
