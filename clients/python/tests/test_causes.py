@@ -179,6 +179,23 @@ def test_a_refusal_after_a_retry_or_redirect_of_stripe_proves_nothing(
         assert is_unknown(client, name, work) == (fault != "refused")
 
 
+def test_a_refusal_of_a_custom_transport_may_follow_its_retry(
+    client: tenure.Client, name: str
+) -> None:
+    class Retrying(httpx.HTTPTransport):
+        def handle_request(self, request: httpx.Request) -> httpx.Response:
+            with contextlib.suppress(httpx.TransportError):
+                return super().handle_request(request)
+            return super().handle_request(request)
+
+    @tenure.retryable_if_refused()
+    def work() -> None:
+        httpx.Client(transport=Retrying(), trust_env=False).post(url)
+
+    with provider("crashed") as url:
+        assert is_unknown(client, name, work)
+
+
 def test_a_refusal_of_xmlrpc_may_follow_its_own_retry(client: tenure.Client, name: str) -> None:
     @tenure.retryable_if_refused()
     def work() -> None:

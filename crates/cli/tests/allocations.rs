@@ -135,6 +135,7 @@ async fn start(directory: &std::path::Path) -> (Server, Gate) {
         ClientOptions::default().timeout(Duration::from_secs(60)).in_process(server.in_process());
     let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = tenure_gate::Config {
+        keys_are_usable: tokio::sync::watch::channel(true).1,
         listener: bind().await,
         pages: bind().await,
         upstream: Upstream::new(&format!("http://{}", application())).unwrap(),

@@ -327,7 +327,10 @@ impl Driver {
                         (status, _) if !status.is_success() && !args["declare"].is_null() => {
                             return Err(classify(refusal(args, status)));
                         }
-                        // These are ureq's words.
+                        // hyper has no error for a status, so the program makes this claim.
+                        (StatusCode::TOO_MANY_REQUESTS, _) if args["if_refused"] == true => {
+                            return Err(tenure_client::Failure::retryable("http status: 429"));
+                        }
                         (status, _) if !status.is_success() => {
                             format!("http status: {}", status.as_u16())
                         }

@@ -12,6 +12,8 @@
 //! An opaque token, an API key or a session cookie contains no name, so the token itself identifies
 //! the caller. If it is renewed between attempts, the retry seems to come from another caller. It
 //! is refused and never runs.
+//!
+//! The lists of words are frozen, because a new word would change scopes and fingerprints.
 
 use std::borrow::Cow;
 

@@ -12,13 +12,16 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Method};
 use ipnet::IpNet;
+use regex_lite::Regex;
 use serde::Deserialize;
 use serde::de::Error as _;
 use tenure_client::http::{
-    KEY_RETENTION, MAX_BODY, RETENTION, Retry, StatusPolicy, WAIT, is_login, keep_errors,
+    Hints, KEY_RETENTION, MAX_BODY, RETENTION, Retry, StatusPolicy, WAIT, is_random, keep_errors,
     percent_decoded, standard, success_only,
 };
 use tenure_client::units;
+
+use crate::logins::is_login;
 
 /// The default page that explains idempotency keys.
 const DEFAULT_DOCUMENTATION: &str =
@@ -68,9 +71,15 @@ pub struct Route {
     /// Whether to refuse requests without a key. This applies to POST, PATCH and the method in
     /// `match`. A webhook always needs its key.
     pub required: bool,
-    /// Whether to ignore the keys of requests. This is the default for logins, because a login may
-    /// run again, and its response is a secret.
+    /// Whether to ignore the keys of requests. If this is not set, logins are secret.
     pub ignore_key: Option<bool>,
+    /// Further keys that count as random. The whole key must match.
+    #[serde(deserialize_with = "a_key_pattern")]
+    pub random_keys: Option<Regex>,
+    /// Whether a key that is not random may be used again under another host name.
+    pub hosts_are_tenants: bool,
+    /// Further responses that mean that nothing was done.
+    pub frees_key: Vec<FreeingResponse>,
     /// How long a retry waits for the first request's response.
     #[serde(deserialize_with = "some_duration")]
     pub wait: Option<Duration>,
@@ -116,6 +125,8 @@ pub struct Route {
     /// The resource to fence if a `Fencing-Token` header names none. `{1}` is replaced by the text
     /// that the first `*` in `match` matched.
     pub fence: Option<String>,
+    #[serde(skip)]
+    pub(crate) hints: Arc<Hints>,
 }
 
 impl Default for Route {
@@ -125,6 +136,9 @@ impl Default for Route {
             profile: Profile::Standard,
             required: false,
             ignore_key: None,
+            random_keys: None,
+            hosts_are_tenants: false,
+            frees_key: Vec::new(),
             wait: None,
             retention: RETENTION,
             key_retention: KEY_RETENTION,
@@ -142,6 +156,7 @@ impl Default for Route {
             max_body: MAX_BODY as u64,
             timeout: Duration::from_secs(60),
             fence: None,
+            hints: Arc::default(),
         }
     }
 }
@@ -153,6 +168,11 @@ impl Route {
         let waits = matches!(self.profile, Profile::Standard | Profile::Webhook);
         let usual = if waits { WAIT } else { Duration::ZERO };
         self.wait.unwrap_or(usual)
+    }
+
+    /// For how long a finished key is known.
+    pub(crate) fn key_lifetime(&self) -> Duration {
+        self.key_retention.max(self.retention)
     }
 
     pub(crate) fn status_policy(&self) -> StatusPolicy {
@@ -190,9 +210,14 @@ impl Route {
         self.required || self.profile == Profile::Webhook
     }
 
-    /// True if keys are ignored for this path.
-    pub(crate) fn ignores_keys(&self, path: &str) -> bool {
-        self.ignore_key.unwrap_or_else(|| !self.is_key_required() && is_login(path))
+    /// Whether the gate must store nothing about the content of a request to this path, or of its
+    /// response.
+    pub(crate) fn is_secret(&self, path: &str) -> bool {
+        self.ignore_key.is_none() && !self.is_key_required() && is_login(path)
+    }
+
+    pub(crate) fn is_random(&self, key: &str) -> bool {
+        is_random(key) || self.random_keys.as_ref().is_some_and(|pattern| pattern.is_match(key))
     }
 
     /// Rejects settings that have no effect. `given` contains only the settings of this route,
@@ -244,6 +269,13 @@ impl Route {
                 "without `on_unknown = \"retry\"`",
             ),
             ("settle", is_event, "with `profile = \"webhook\"`, where the next try always runs"),
+            ("random_keys", is_event, "with `profile = \"webhook\"`, whose keys have no owner"),
+            (
+                "hosts_are_tenants",
+                is_event,
+                "with `profile = \"webhook\"`, whose keys have no owner",
+            ),
+            ("frees_key", is_event, "with `profile = \"webhook\"`, where the next try always runs"),
             ("settle", self.on_unknown == OnUnknown::Retry, "with `on_unknown = \"retry\"`"),
             (
                 "ignore_fields",
@@ -300,6 +332,37 @@ pub enum Profile {
     /// response, even with other credentials.
     #[serde(rename = "webhook")]
     Webhook,
+}
+
+/// A response with which the application says that it has done nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "toml::Value")]
+pub enum FreeingResponse {
+    /// Any response with this status.
+    Status(u16),
+    /// A redirect to this URL, or to this path on the request's host.
+    Redirect(String),
+}
+
+impl TryFrom<toml::Value> for FreeingResponse {
+    type Error = String;
+
+    fn try_from(value: toml::Value) -> Result<Self, String> {
+        let is_target = |text: &str| {
+            let is_url = |url: http::Uri| {
+                (url.scheme().is_some() && text.ends_with(url.path())) || text.starts_with('/')
+            };
+            text.parse().is_ok_and(is_url) && !text.contains(['?', '#', '*'])
+        };
+        match value {
+            toml::Value::Integer(status @ 300..=599) => Ok(Self::Status(status as u16)),
+            toml::Value::String(target) if is_target(&target) => Ok(Self::Redirect(target)),
+            other => Err(format!(
+                "{other} cannot free a key: write a status from 300 to 599 without quotes, or the \
+                 exact target of a redirect without its query, such as \"/accounts/login/\""
+            )),
+        }
+    }
 }
 
 /// Which part of a response is stored.
@@ -445,9 +508,9 @@ impl TryFrom<String> for Check {
 #[serde(try_from = "String")]
 pub struct Pattern {
     /// `None` matches every method.
-    method: Option<Method>,
+    pub(crate) method: Option<Method>,
     /// The text between the stars. An empty list matches every path.
-    pieces: Vec<String>,
+    pub(crate) pieces: Vec<String>,
 }
 
 impl TryFrom<String> for Pattern {
@@ -647,9 +710,9 @@ fn parse_routes(listed: Vec<toml::Value>, common: &toml::Table) -> Result<Vec<Ar
             )));
         }
 
-        // Login routes ignore idempotency keys by default, but not if the route has explicit key
-        // settings.
-        if given.keys().any(|name| !["match", "timeout", "fence"].contains(&name.as_str())) {
+        // A route with its own settings for storing keys is not taken for a login.
+        let others = ["match", "timeout", "fence", "frees_key", "random_keys", "hosts_are_tenants"];
+        if given.keys().any(|name| !others.contains(&name.as_str())) {
             route.ignore_key.get_or_insert(false);
         }
         routes.push(Arc::new(route));
@@ -734,6 +797,20 @@ fn header_name(text: &str) -> Result<HeaderName, String> {
 fn header_names<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<HeaderName>, D::Error> {
     let names = Vec::<String>::deserialize(from)?;
     names.iter().map(|name| header_name(name).map_err(D::Error::custom)).collect()
+}
+
+fn a_key_pattern<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Regex>, D::Error> {
+    let pattern = String::deserialize(from)?;
+    let whole = Regex::new(&pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$")));
+    let whole = whole.map_err(|error| D::Error::custom(format!("`{pattern}`: {error}")))?;
+
+    if whole.is_match("") || pattern.starts_with('/') {
+        return Err(D::Error::custom(format!(
+            "`{pattern}` describes no random keys: give their characters and their length, without \
+             slashes, such as \"[A-Za-z0-9_-]{{21}}\""
+        )));
+    }
+    Ok(Some(whole))
 }
 
 fn a_duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
@@ -853,7 +930,7 @@ mod tests {
         let settings = Settings::read("profile = 'webhook'").unwrap();
         let route = settings.route(&Method::POST, "/login").0;
 
-        assert!(route.requires_key(&Method::POST) && !route.ignores_keys("/login"));
+        assert!(route.requires_key(&Method::POST) && !route.is_secret("/login"));
         assert!(!route.requires_key(&Method::GET));
     }
 
@@ -870,27 +947,27 @@ mod tests {
     }
 
     #[test]
-    fn logins_need_no_key() {
+    fn a_login_is_secret_unless_its_route_has_settings() {
         let settings =
             Settings::read("[[route]]\nmatch = \"POST /b/login\"\nkeep_cookies = true\n").unwrap();
-        let ignores = |path| settings.route(&Method::POST, path).0.ignores_keys(path);
-        for path in [
-            "/login",
-            "/api/v1/Sign_In/",
-            "/wp-login.php",
-            "/realms/a/protocol/openid-connect/token",
-        ] {
-            assert!(ignores(path), "{path}");
-        }
-        for path in ["/login/gifts", "/checkout/sessions", "/cards/token", "/b/login", "/"] {
-            assert!(!ignores(path), "{path}");
-        }
+        let is_secret = |path| settings.route(&Method::POST, path).0.is_secret(path);
+
+        assert_eq!(["/login", "/b/login", "/"].map(is_secret), [true, false, false]);
+
+        let settings = Settings::read("[[route]]\nmatch = 'POST *'\nfrees_key = [422]").unwrap();
+        assert!(settings.route(&Method::POST, "/login").0.is_secret("/login"));
     }
 
     #[test]
     fn errors_name_the_problem() {
         for (text, wanted) in [
             ("retries = 3", "retries"),
+            ("random_keys = '.*'", "describes no random keys"),
+            ("random_keys = '/^[a-z]{21}$/'", "without slashes"),
+            ("random_keys = 'a)|(b'", "a)|(b"),
+            ("frees_key = [200]", "cannot free a key"),
+            ("frees_key = ['422']", "without quotes"),
+            ("frees_key = ['https://id.test']", "exact target"),
             ("[[route]]\nmatch = \"orders\"", "route 1"),
             ("wait = \"soon\"", "is not a duration"),
             ("caller = \"anyone\"", "header:NAME"),

@@ -31,11 +31,13 @@ mod fence;
 mod header_case;
 #[expect(clippy::result_large_err, reason = "the error is the response, and a box would allocate")]
 mod keyed;
+mod logins;
 mod metrics;
 mod owner;
 mod pages;
 mod proxy;
 mod records;
+pub mod scope_changes;
 mod spool;
 mod upstream;
 
@@ -82,6 +84,8 @@ pub struct Config {
     pub command: String,
     /// The directory for temporary files with large bodies.
     pub directory: PathBuf,
+    /// Requests with a key are refused until this is true: see [`scope_changes`].
+    pub keys_are_usable: watch::Receiver<bool>,
 }
 
 /// A running gate.
@@ -124,6 +128,7 @@ impl Gate {
             reading: Semaphore::new(keyed::READING_KIB_MAX),
             service: config.service,
             command: config.command,
+            keys_are_usable: config.keys_are_usable,
             busy,
             draining: draining.clone(),
         });

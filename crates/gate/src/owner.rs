@@ -2,22 +2,18 @@
 //!
 //! A front end may send one token for all its customers, and name each in a header such as
 //! `X-Tenant-Id`. Unless the route says how to identify callers, any cookie and any custom header
-//! may therefore be the one that matters. Their digest is the owner of a response to a key that is
-//! not random. The host needs no comparison, because it is part of the scope.
-//!
-//! The owner ends the note of the record, so it also holds for a response that an operator stores.
+//! may therefore be the one that matters. Their digest is the owner of a key that is not random.
+//! The host needs no comparison, because it is part of the scope.
 
 use http::header::{COOKIE, HeaderMap, HeaderName};
-use sha2::{Digest, Sha256};
-use tenure_client::StoredResult;
-use tenure_client::http::{Claim, Rejection};
+use tenure_client::http::Claim;
 
 use crate::caller::{Caller, GUEST, cookies, joined};
 use crate::config::{KeyLocation, Profile, Route};
 
 /// What the log advises if a response is withheld.
-const ADVICE: &str = "set `caller` in the gate's settings to the header or the cookie \
-    that identifies callers, and check that requests have it";
+pub(crate) const ADVICE: &str = "set `caller` to the header or the cookie that identifies callers, \
+    and check that requests have it. That only helps new keys";
 
 /// What stands between the request and its owner in a note. A path has no space.
 const IN_NOTE: &str = " owner:";
@@ -91,26 +87,17 @@ const WORDS: [&str; 9] = [
     "tracestate",
 ];
 
-/// What a request must show to get a stored response.
+/// What a request must share with the first one that had its key.
 pub(crate) fn claim(route: &Route, caller: &Caller, headers: &HeaderMap, is_random: bool) -> Claim {
     if is_random || route.profile == Profile::Webhook {
-        Claim::Scope
+        Claim::default()
     } else if caller.name.as_deref() == Some(GUEST) {
-        Claim::Guest
+        Claim::of_guest()
     } else if caller.is_from_setting {
-        Claim::Scope
+        Claim::default()
     } else {
-        Claim::Owner(digest(route, headers))
+        Claim::of_owner(owner_facts(route, headers))
     }
-}
-
-/// The note of a record: the `request`, cut to fit into `bytes_max`, and its owner.
-pub(crate) fn add_to_note(claim: &Claim, request: &str, bytes_max: usize) -> String {
-    let owner = match claim {
-        Claim::Owner(owner) => format!("{IN_NOTE}{owner}"),
-        Claim::Scope | Claim::Guest => String::new(),
-    };
-    format!("{}{owner}", &request[..request.floor_char_boundary(bytes_max - owner.len())])
 }
 
 /// The method and the path in the note of a gate's record.
@@ -119,31 +106,22 @@ pub fn noted_request(note: &str) -> &str {
     note.split_once(IN_NOTE).map_or(note, |(request, _)| request)
 }
 
-/// Checks that a request may get the response of the record with this note.
-pub(crate) fn check(claim: &Claim, note: &str, key: &str) -> Result<(), Rejection> {
-    let mut response = StoredResult::default();
-    if let Some((_, owner)) = note.split_once(IN_NOTE) {
-        Claim::Owner(owner.to_owned()).mark(&mut response);
-    }
-    claim.check(&response, key, ADVICE)
-}
-
-fn digest(route: &Route, headers: &HeaderMap) -> String {
+fn owner_facts(route: &Route, headers: &HeaderMap) -> Vec<u8> {
     let has_key = |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
     let mut names = Vec::from_iter(headers.keys().filter(|name| is_custom(name) && !has_key(name)));
     names.sort_unstable_by_key(|name| name.as_str());
 
-    let mut digest = Sha256::new_with_prefix(cookies(headers, |_| true));
+    let mut facts = cookies(headers, |_| true).into_bytes();
     for name in names {
         let value = joined(headers, name);
-        digest.update(format!("\0{name}:"));
+        facts.extend(format!("\0{name}:").bytes());
         if name == "x-forwarded-client-cert" {
-            digest.update(certificate_names(&String::from_utf8_lossy(&value)));
+            facts.extend(certificate_names(&String::from_utf8_lossy(&value)).bytes());
         } else {
-            digest.update(value);
+            facts.extend(value);
         }
     }
-    hex::encode(&digest.finalize()[..8])
+    facts
 }
 
 fn is_custom(name: &HeaderName) -> bool {
@@ -171,12 +149,13 @@ mod tests {
         let headers = headers.iter();
         let headers =
             headers.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
-        digest(&Route::default(), &headers.collect())
+        let claim = Claim::of_owner(owner_facts(&Route::default(), &headers.collect()));
+        claim.note(&http::Request::new(()).into_parts().0)
     }
 
     #[test]
     fn the_stored_digest_keeps_its_form() {
-        assert_eq!(owner(&[]), "e3b0c44298fc1c14");
+        assert_eq!(owner(&[]), "GET / owner:e3b0c44298fc1c14");
     }
 
     #[test]

@@ -97,6 +97,8 @@ pub(crate) struct GateState {
     /// The `tenure` command line that reaches the gate's Tenure server, such as
     /// `tenure --endpoints=10.0.0.1:2379`.
     pub(crate) command: String,
+    /// See [`crate::Config::keys_are_usable`].
+    pub(crate) keys_are_usable: watch::Receiver<bool>,
     /// Running tasks hold a clone of this sender. The gate has stopped when all clones are dropped.
     pub(crate) busy: mpsc::Sender<Infallible>,
     /// Work that a stop must not cut short holds a receiver. True once it is too late to send
@@ -337,7 +339,7 @@ impl GateState {
             Err(refusal) => return self.refuse_unread(Some(body), refusal).await,
         };
 
-        if route.ignores_keys(&path) {
+        if route.ignore_key == Some(true) {
             if !route.pass_key {
                 for name in HIDDEN_KEYS {
                     parts.headers.remove(name);

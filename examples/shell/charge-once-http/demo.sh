@@ -11,10 +11,10 @@ tenure gate http://127.0.0.1:8000 --service shop \
 
 # The first request is aborted after the charge, as if the phone had lost its network.
 touch hang
-sh buy.sh 8f14e45f-ceea-467f 4242 &
+sh buy.sh 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60 4242 &
 until grep -qs 4242 charges.log; do sleep 0.1; done; kill -9 $!
 rm hang
-sh buy.sh 8f14e45f-ceea-467f 4242
+sh buy.sh 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60 4242
 cat charges.log
 #> {"charged": "4242"}
 #> charged 4242

@@ -1,7 +1,6 @@
 //! The layer for idempotency keys among other layers: transactions, CORS, compression and streams.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Extension, Request};
@@ -193,25 +192,17 @@ async fn a_request_that_was_decided_as_failed_is_never_replayed_as_a_success() {
 }
 
 #[tokio::test]
-async fn limits_and_logins_are_those_of_the_gate() {
+async fn the_limit_of_a_body_is_that_of_the_gate() {
     let server = TestServer::start().await;
-    let runs = Arc::new(AtomicU64::new(0));
-    let count = move || async move { (runs.fetch_add(1, Ordering::SeqCst) + 1).to_string() };
     let size =
         |body: Body| async move { to_bytes(body, usize::MAX).await.unwrap().len().to_string() };
-    let routes = Router::new().route("/login", post(count)).route("/photos", post(size));
-    let address = listen(routes.clone().layer(keys(&server))).await;
-    let ask = |path, key: &str, size| {
-        send(&address, path, format!("idempotency-key: {key}\r\n"), vec![7; size])
+    let address = listen(Router::new().route("/photos", post(size)).layer(keys(&server))).await;
+    let ask = |key: &str, size| {
+        send(&address, "/photos", format!("idempotency-key: {key}\r\n"), vec![7; size])
     };
-    assert_eq!(ask("/photos", "1", 16 << 20).await, "200 16777216");
-    assert_eq!(ask("/photos", "2", (16 << 20) + 1).await, "413 request-too-large");
-    assert_eq!([ask("/login", "1", 0).await, ask("/login", "1", 0).await], ["200 1", "200 2"]);
-    assert_eq!(send(&address, "/login", String::new(), Vec::new()).await, "200 3");
-    let protected = routes.layer(keys(&server).protect_logins(true));
-    for _ in 0..2 {
-        assert_eq!(read(call(&protected, request("/login", "1"), "").await).await, "200 4");
-    }
+
+    assert_eq!(ask("1", 16 << 20).await, "200 16777216");
+    assert_eq!(ask("2", (16 << 20) + 1).await, "413 request-too-large");
 }
 
 #[tokio::test]

@@ -377,7 +377,7 @@ fn with_lookup(keys: IdempotencyLayer) -> IdempotencyLayer {
 async fn order(app: &Router, user: &str, card: &str) -> (u16, String) {
     let request = Request::post("/orders")
         .header("x-user", user)
-        .header("idempotency-key", "8f14e45f-ceea-467f")
+        .header("idempotency-key", "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60")
         .header("content-type", "application/json")
         .body(Body::from(format!("\"{card}\"")));
     let response = within_limit(app.clone().call(request.unwrap())).await.unwrap();

@@ -1,10 +1,9 @@
 //! Recognises the errors of other libraries: what do they show about the call that has failed?
 //!
-//! There are three lists. One has the errors that show that nothing was done: no connection was
-//! made, the response was 429, or a mail server refused the mail. It is short on purpose, because a
-//! wrong entry would run work twice. The second has the errors that can hide a success, which no
-//! program can declare as final. The third has the errors that a repeat can get although the first
-//! request has succeeded. These two are long, because a wrong entry only leaves an outcome unknown.
+//! Only two types can show that nothing was done, because a wrong claim would run work twice. Two
+//! lists raise doubts. One has the errors that can hide a success, which no program can declare as
+//! final. The other has the errors that a repeat can get although the first request has succeeded.
+//! These are long, because a wrong entry only leaves an outcome unknown.
 //!
 //! Errors are the application's code, so their methods may panic, and their sources may form a
 //! cycle.
@@ -22,13 +21,6 @@ use crate::transport::error::Error;
 /// The longest chain of sources that is followed.
 const SOURCES_MAX: usize = 64;
 
-/// How the messages of reqwest and ureq begin for status 429. Their types cannot be checked.
-const TOO_MANY_REQUESTS: [&str; 2] = ["HTTP status client error (429 ", "http status: 429"];
-/// How the messages of lettre begin for a negative SMTP reply. It gives up the whole mail at the
-/// first one, and ignores the reply to QUIT.
-const MAIL_REFUSED: [&str; 2] = ["transient error (4", "permanent error (5"];
-/// Words with which an error says that its request was sent more than once.
-const TRIES: [&str; 4] = ["retries", "retry", "attempts", "tries"];
 /// Parts of messages, in lower case, with which libraries report that they got no final response.
 const NO_FINAL_RESPONSE: [&str; 7] = [
     "timed out",
@@ -55,8 +47,14 @@ pub(crate) fn chain<'a>(
     std::iter::successors(Some(error), |error| unless_panic(|| source(*error))?).take(SOURCES_MAX)
 }
 
-pub(crate) fn did_nothing(error: &(dyn StdError + 'static)) -> bool {
-    chain(error).find_map(verdict).unwrap_or(false)
+/// Whether the error shows that no connection was made. `None` if its type cannot show that: any
+/// other library or wrapper may have repeated the request, or followed a redirect.
+pub(crate) fn did_nothing(error: &(dyn StdError + 'static)) -> Option<bool> {
+    if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
+        return Some(error.is_connect());
+    }
+    let error = error.downcast_ref::<io::Error>().filter(|error| error.get_ref().is_none())?;
+    Some(error.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// Whether this error, apart from its sources, can also follow work that has succeeded.
@@ -172,30 +170,6 @@ fn source<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a (dyn StdError +
     }
 }
 
-/// Whether nothing was done. `None` if that depends on the error's source.
-fn verdict(error: &(dyn StdError + 'static)) -> Option<bool> {
-    // A failed call to Tenure says nothing about the effect before it.
-    if error.is::<Error>() {
-        return Some(false);
-    }
-    if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
-        return Some(error.is_connect());
-    }
-    let is_refused = error
-        .downcast_ref()
-        .is_some_and(|error: &io::Error| error.kind() == ErrorKind::ConnectionRefused);
-    let message = message_of(error);
-    let starts_with = |starts: &[&str]| starts.iter().any(|start| message.starts_with(start));
-    let is_limited = chain(error).count() == 1 && starts_with(&TOO_MANY_REQUESTS);
-    if is_refused || is_limited || starts_with(&MAIL_REFUSED) {
-        return Some(true);
-    }
-
-    // An error that counts its tries describes only the last one.
-    let mut words = message.split(|c: char| c.is_whitespace() || ",.:()".contains(c));
-    words.any(|word| TRIES.iter().any(|tries| word.eq_ignore_ascii_case(tries))).then_some(false)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -205,62 +179,33 @@ mod tests {
     #[error("the charge failed")]
     struct ChargeError(#[source] BoxError);
 
-    #[derive(Debug, thiserror::Error)]
-    #[error("Request failed after 3 retries")]
-    struct RetryError(#[source] io::Error);
-
-    fn examples() -> [(BoxError, bool); 12] {
-        let refused = || io::Error::from(ErrorKind::ConnectionRefused);
-        [
-            (refused().into(), true),
-            (RetryError(refused()).into(), false),
-            ("HTTP status client error (429 Too Many Requests) for url (http://a/)".into(), true),
-            ("HTTP status server error (504 Gateway Timeout) for url (http://a/429)".into(), false),
-            ("transient error (421): too busy".into(), true),
-            ("permanent error (550): no such user".into(), true),
-            ("response error: incomplete response".into(), false),
-            ("the receipt is unreadable".into(), false),
-            (io::Error::from(ErrorKind::TimedOut).into(), false),
-            (io::Error::from(ErrorKind::ConnectionReset).into(), false),
-            (Error::Unavailable { reason: "connection refused".to_owned() }.into(), false),
-            (RunError::Work(refused().into()).into(), false),
-        ]
+    fn refused() -> io::Error {
+        ErrorKind::ConnectionRefused.into()
     }
 
     #[test]
-    fn only_a_refusal_shows_that_nothing_was_done() {
-        let wrappers: [fn(BoxError) -> BoxError; 3] = [
-            |error| error,
-            |error| ChargeError(error).into(),
-            |error| io::Error::other(error).into(),
+    fn only_a_bare_refusal_shows_that_nothing_was_done() {
+        assert!(matches!(Failure::retryable_if_refused(refused()), Failure::Retryable(_)));
+
+        let others: [BoxError; 8] = [
+            io::Error::from(ErrorKind::TimedOut).into(),
+            io::Error::from(ErrorKind::ConnectionReset).into(),
+            ChargeError(refused().into()).into(),
+            io::Error::new(ErrorKind::ConnectionRefused, "after 3 tries").into(),
+            "HTTP status client error (429 Too Many Requests) for url (http://a/)".into(),
+            "connection refused".into(),
+            Error::Unavailable { reason: "connection refused".to_owned() }.into(),
+            RunError::Work(refused().into()).into(),
         ];
-        for wrap in wrappers {
-            for (error, expected) in examples() {
-                let failure = Failure::retryable_if_refused(wrap(error));
-                assert_eq!(matches!(failure, Failure::Retryable(_)), expected, "{failure:?}");
-            }
+        for error in others {
+            let failure = Failure::retryable_if_refused(error);
+            assert!(matches!(failure, Failure::Unknown(_)), "{failure:?}");
         }
     }
 
     #[test]
-    fn a_refusal_that_its_library_has_reworded_is_an_unknown_outcome() {
-        for reworded in [
-            "client error 429 for url (http://a/)",
-            "status code 429",
-            "smtp: permanent failure (550)",
-            "connection refused",
-        ] {
-            let failure = Failure::retryable_if_refused(reworded);
-
-            assert!(matches!(failure, Failure::Unknown(_)), "{reworded}");
-        }
-    }
-
-    #[test]
-    fn without_the_wrapper_every_error_is_an_unknown_outcome() {
-        for (error, _) in examples() {
-            assert!(matches!(Failure::from(ChargeError(error)), Failure::Unknown(_)));
-        }
+    fn without_the_wrapper_a_refusal_is_an_unknown_outcome() {
+        assert!(matches!(Failure::from(refused()), Failure::Unknown(_)));
     }
 
     #[test]

@@ -13,8 +13,8 @@ use sha2::{Digest, Sha256};
 use crate::web::canonical_json::canonical_json;
 
 /// Form fields with CSRF tokens in Django, Rails, Laravel, ASP.NET, Express and Flask. They change
-/// each time a page is loaded.
-pub(super) const FORGERY_TOKENS: [&str; 6] = [
+/// each time a page is loaded. Fingerprints depend on this list, so it is frozen.
+const FORGERY_TOKENS: [&str; 6] = [
     "csrfmiddlewaretoken",
     "authenticity_token",
     "_token",

@@ -7,6 +7,8 @@ mod content;
 #[cfg(all(test, feature = "http"))]
 mod content_tests;
 #[cfg(feature = "http")]
+mod hints;
+#[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "http")]
 mod owner;

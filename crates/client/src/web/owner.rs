@@ -1,86 +1,56 @@
-//! Who may get a stored response.
+//! Who may get a stored response, or repeat an unknown outcome.
 //!
 //! Two customers can choose the same key, such as `invoice-1001`, and a scope may fail to tell them
-//! apart. So the response to such a key is stored with its *owner*, and is withheld from a retry
-//! with another one. A random key needs no owner, because only its sender knows it.
+//! apart. So such a key is stored with its *owner*, and a retry with another one is refused. A
+//! random key needs no owner, because only its sender knows it.
 //!
-//! This only ever withholds a response. It changes no scope, fingerprint or effect key, so a wrong
-//! guess lets nothing run twice.
+//! The owner is a *mark* at the end of the record's note, and so are the headers that select an
+//! operation. The server compares the marks before a repeat, and this module before a replay.
+//!
+//! This only ever withholds. It changes no scope, fingerprint or effect key, so it lets nothing run
+//! twice.
 
 use std::net::IpAddr;
 
 use http::StatusCode;
-use http::header::{HOST, HeaderName};
+use http::header::{HOST, HeaderMap, HeaderName};
 use http::request::Parts;
 use sha2::{Digest, Sha256};
 
+use crate::once::idempotent::Replay;
+#[cfg(feature = "tower")]
 use crate::once::idempotent::{Decision, Settlement, StoredResult};
-use crate::web::http::{GUEST_KEY_MIN, Rejection, Retry};
+use crate::transport::error::Error;
+use crate::web::http::{Rejection, Retry};
 
-/// The header of a stored response that names its owner. HTTP clients never receive it.
+/// The header of a stored response that names its owner, for processes that write no marks. HTTP
+/// clients never receive it.
 pub const OWNER: &str = "tenure-owner";
 pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
-/// Whether no two callers would choose this key. That holds for a key that contains a UUID, a ULID
-/// or 16 hex digits, and for a long one whose letters and digits form no words and numbers.
-///
-/// It misses about one in twenty other random keys, so it must never refuse a first request.
+/// Headers that select the operation, so that requests with the same method, path and body may have
+/// different effects. The gate's fingerprints depend on this list, so it is frozen.
+pub const OPERATIONS: [&str; 5] =
+    ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
+
+const NOTE_BYTES_MAX: usize = 256;
+
+/// Whether the key is a UUID of version 4 or 7, alone or after an SDK's prefix such as
+/// `stripe-node-retry-`. The other versions are hashes or times, which two callers can share.
 #[must_use]
 pub fn is_random(key: &str) -> bool {
-    let key = key.as_bytes();
-    let runs = || key.split(|byte| !byte.is_ascii_alphanumeric()).filter(|run| run.len() >= 8);
-    if key.windows(36).any(is_uuid) || runs().any(|run| is_id(run) || is_jumble(run)) {
-        return true;
-    }
+    let Some((prefix, uuid)) = key.as_bytes().split_last_chunk::<36>() else { return false };
+    let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+    let is_sdk = |name: &[u8]| !name.is_empty() && name.iter().all(is_in_name);
 
-    // Capitals and digits begin new pieces, as in `MonthlyRenewal2027`.
-    let is_one_piece = |a: &u8, b: &u8| {
-        (a.is_ascii_alphabetic() && b.is_ascii_lowercase())
-            || (a.is_ascii_digit() && b.is_ascii_digit())
-            || (a.is_ascii_uppercase() && b.is_ascii_uppercase())
-    };
-    // In a short run, four digits are a year or a counter, which people surround with letters.
-    let has_number = |run: &[u8]| {
-        run.len() < 24 && run.windows(4).any(|part| part.iter().all(u8::is_ascii_digit))
-    };
-    let pieces = runs().filter(|run| !has_number(run)).flat_map(|run| run.chunk_by(is_one_piece));
-    let pieces = pieces.flat_map(split_after_capitals);
-    let is_readable =
-        |byte: &u8| byte.is_ascii_digit() || b"aeiouy".contains(&byte.to_ascii_lowercase());
-    let scraps = pieces.filter(|piece| piece.len() <= 2 || !piece.iter().any(is_readable));
-    key.len() >= GUEST_KEY_MIN && scraps.count() >= 4
-}
-
-fn is_uuid(text: &[u8]) -> bool {
     let fits = |(at, byte): (usize, &u8)| match at {
         8 | 13 | 18 | 23 => *byte == b'-',
+        14 => b"47".contains(byte),
+        19 => b"89abAB".contains(byte),
         _ => byte.is_ascii_hexdigit(),
     };
-    text.iter().enumerate().all(fits)
-}
-
-/// Whether letters and digits are a UUID without dashes, a ULID, or a long hexadecimal number.
-fn is_id(run: &[u8]) -> bool {
-    let is_hex = run.iter().all(u8::is_ascii_hexdigit);
-    let is_lower_case =
-        run.iter().any(u8::is_ascii_lowercase) && !run.iter().any(u8::is_ascii_uppercase);
-    let is_base_32 = || !run.iter().any(|byte| b"ilou".contains(&byte.to_ascii_lowercase()));
-
-    let is_ulid = run.len() == 26 && run[0] <= b'7' && is_base_32();
-    is_ulid || (is_hex && (run.len() == 32 || (run.len() >= 16 && is_lower_case)))
-}
-
-/// Whether a run is many small letters that nobody can pronounce.
-fn is_jumble(run: &[u8]) -> bool {
-    let has_no_vowel = |part: &[u8]| !part.iter().any(|byte| b"aeiouy".contains(byte));
-    run.len() >= 24 && run.iter().all(u8::is_ascii_lowercase) && run.windows(6).any(has_no_vowel)
-}
-
-/// Splits `HTTPrequest` in two, and leaves `Request` whole.
-fn split_after_capitals(piece: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let capitals = piece.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
-    let (first, second) = piece.split_at(if capitals > 1 { capitals } else { 0 });
-    [first, second].into_iter().filter(|part| !part.is_empty())
+    (prefix.is_empty() || prefix.strip_suffix(b"-retry-").is_some_and(is_sdk))
+        && uuid.iter().enumerate().all(fits)
 }
 
 /// The name in a `Host` header, without its port. It is empty for `localhost` and IP addresses,
@@ -99,8 +69,7 @@ pub fn host_name(host: &str) -> String {
 
 /// The owner of a request whose user is known: its host, because two tenants can each have a user
 /// 7. A client cannot pose as another host with `X-Forwarded-Host`, because that form differs.
-#[must_use]
-pub fn host_owner(request: &Parts) -> String {
+fn host_owner(request: &Parts) -> String {
     let forwarded = request.headers.get_all(FORWARDED_HOST).iter().filter(|it| !it.is_empty());
     let forwarded = forwarded.flat_map(|value| value.to_str().unwrap_or_default().split(','));
     let forwarded = Vec::from_iter(forwarded.map(host_name));
@@ -123,30 +92,80 @@ pub fn event_address(path: &str, query: &str) -> String {
     }
 }
 
-/// What a request must show to get a stored response.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Claim {
-    /// Nothing: its key is random, it is a webhook's event, or its scope says all.
-    Scope,
-    /// The response must have this owner, or none.
-    Owner(String),
-    /// A guest with a key that is not random. Nothing tells it apart from other guests.
-    Guest,
+/// What a request must share with an earlier one, to get its response or to repeat it. The default
+/// is nothing, as for a random key or a webhook's event.
+#[derive(Clone, Debug, Default)]
+pub struct Claim {
+    owner: Option<String>,
+    operation: Option<String>,
+    /// The value of [`OWNER`].
+    host: Option<String>,
+    is_guest: bool,
 }
 
 impl Claim {
-    /// Adds the owner to a response that is to be stored.
-    pub fn mark(&self, response: &mut StoredResult) {
-        if let Self::Owner(owner) = self {
-            response.headers.push((OWNER.to_owned(), owner.clone()));
-        }
+    /// The claim of a guest whose key is not random. Nothing tells it apart from other guests, so
+    /// each of its requests has a new owner.
+    #[must_use]
+    pub fn of_guest() -> Self {
+        let owner = getrandom::u64().expect("the system has random numbers");
+        Self { owner: Some(format!("{owner:016x}")), is_guest: true, ..Self::default() }
     }
 
-    /// Adds the owner to the response that a `settle` function has found.
-    ///
-    /// # Errors
-    /// That of the function.
-    pub fn mark_settlement(&self, mut settlement: Settlement) -> Settlement {
+    /// The claim of a known user, whose owner is the request's host.
+    #[must_use]
+    pub fn of_host(request: &Parts) -> Self {
+        let host = host_owner(request);
+        Self { host: Some(host.clone()), ..Self::of_owner(host) }
+    }
+
+    /// The claim of whoever sends the same `facts`. Only their digest is stored.
+    #[must_use]
+    pub fn of_owner(facts: impl AsRef<[u8]>) -> Self {
+        Self { owner: Some(digest(facts.as_ref())), ..Self::default() }
+    }
+
+    /// Also requires the same [`OPERATIONS`], for a request whose fingerprint lacks them.
+    #[must_use]
+    pub fn with_operation(self, headers: &HeaderMap) -> Self {
+        let mut lines = Vec::new();
+        for name in OPERATIONS.into_iter().filter(|name| headers.contains_key(*name)) {
+            let values = Vec::from_iter(headers.get_all(name).iter().map(|it| it.as_bytes()));
+            lines.extend([name.as_bytes(), b":", &values.join(&b", "[..]), b"\n"].concat());
+        }
+        let operation = if lines.is_empty() { "none".to_owned() } else { digest(&lines) };
+        Self { operation: Some(operation), ..self }
+    }
+
+    /// Whether this is a guest's, whose retry can never be replayed.
+    #[must_use]
+    pub fn is_guest(&self) -> bool {
+        self.is_guest
+    }
+
+    /// The note of the request's record: its method and path, cut to fit, and the marks.
+    #[must_use]
+    pub fn note(&self, request: &Parts) -> String {
+        let marks: String = self.marks().map(|(name, value)| format!(" {name}:{value}")).collect();
+        let mut note = format!("{} {}", request.method, request.uri.path());
+        note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX - marks.len()));
+        note + &marks
+    }
+
+    fn marks(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let marks = [("operation", &self.operation), ("owner", &self.owner)];
+        marks.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)))
+    }
+
+    /// Adds [`OWNER`] to a response that is to be stored.
+    #[cfg(feature = "tower")]
+    pub(crate) fn mark(&self, response: &mut StoredResult) {
+        response.headers.extend(self.host.clone().map(|host| (OWNER.to_owned(), host)));
+    }
+
+    /// Adds [`OWNER`] to the response that a `settle` function has found.
+    #[cfg(feature = "tower")]
+    pub(crate) fn mark_settlement(&self, mut settlement: Settlement) -> Settlement {
         if let Ok(Some(Decision::Complete(response))) = &mut settlement {
             self.mark(response);
         }
@@ -158,21 +177,63 @@ impl Claim {
     ///
     /// # Errors
     /// The refusal to send instead.
-    pub fn check(&self, stored: &StoredResult, key: &str, advice: &str) -> Result<(), Rejection> {
-        let is_other = |owner: &str| stored.headers.iter().any(|it| it.0 == OWNER && it.1 != owner);
-        let cause = match self {
-            Self::Guest => "without a login, only a random key shows whose response it is",
-            Self::Owner(owner) if is_other(owner) => "it may have come from another customer",
-            _ => return Ok(()),
+    pub fn check(&self, stored: &Replay, key: &str, advice: &str) -> Result<(), Rejection> {
+        let stored_marks = Vec::from_iter(stored.note.rsplit(' ').map_while(as_mark));
+        let differs = |(name, value): &(&str, &str)| {
+            stored_marks.iter().any(|stored| stored.0 == *name && stored.1 != *value)
+        };
+        let is_other_host = |(name, value): &(String, String)| {
+            name == OWNER && self.host.as_ref().is_some_and(|host| host != value)
         };
 
-        tracing::warn!(key, "a stored response is withheld, because {cause}: {advice}");
-        let reason = format!(
-            "the same request has run with this key, and will not run again. Its response is \
-             withheld, because {cause}. For a new request, use a random key, such as a UUID"
-        );
-        Err(Rejection::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason))
+        match self.marks().find(differs) {
+            Some((mark, _)) => Err(self.refuse(mark, key, advice)),
+            None if self.is_guest || stored.result.headers.iter().any(is_other_host) => {
+                Err(self.refuse("owner", key, advice))
+            }
+            None => Ok(()),
+        }
     }
+
+    /// Like [`Rejection::of`], and also knows the server's error for another mark.
+    #[must_use]
+    pub fn refusal(&self, error: &Error, key: &str, advice: &str) -> Rejection {
+        let mark = error.problem().and_then(|problem| problem.facts.get("differs"));
+        mark.map_or_else(|| Rejection::of(error), |mark| self.refuse(mark, key, advice))
+    }
+
+    fn refuse(&self, mark: &str, key: &str, advice: &str) -> Rejection {
+        if mark == "operation" {
+            return Rejection::mismatch();
+        }
+
+        let cause = match self.is_guest {
+            true => "without a login, only a random key shows whose it was",
+            false => "it may have come from another customer",
+        };
+        tracing::warn!(
+            key,
+            "a retry is refused, because {cause}. If such keys are random, describe them in \
+             `random_keys`. Otherwise, {advice}"
+        );
+        let reason = format!(
+            "the same request was sent with this key, and may have run. It is neither repeated nor \
+             replayed, because {cause}. For a new request, use a random key, such as a UUID"
+        );
+        Rejection::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
+    }
+}
+
+fn digest(facts: &[u8]) -> String {
+    hex::encode(&Sha256::digest(facts)[..8])
+}
+
+/// The name and the value of a mark.
+fn as_mark(word: &str) -> Option<(&str, &str)> {
+    let (name, value) = word.split_once(':')?;
+    let is_digest = value.len() == 16 && value.bytes().all(|byte| byte.is_ascii_hexdigit());
+    (matches!(name, "owner" | "operation") && (is_digest || value == "none"))
+        .then_some((name, value))
 }
 
 #[cfg(test)]
@@ -201,14 +262,27 @@ mod tests {
     }
 
     #[test]
-    fn a_response_goes_to_its_owner_and_one_without_an_owner_to_all_but_guests() {
-        let [acme, globex] = ["host=acme", "host=globex"].map(|it| Claim::Owner(it.to_owned()));
-        let mut owned = StoredResult::default();
-        acme.mark(&mut owned);
+    fn marks_are_those_of_all_languages() {
+        for example in list(&shared()["marks"]) {
+            let mut request = http::Request::post("/orders");
+            for (name, value) in example["headers"].as_object().unwrap() {
+                request = request.header(name, value.as_str().unwrap());
+            }
+            let request = request.body(()).unwrap().into_parts().0;
 
-        let gets = |claim: &Claim, stored| claim.check(stored, "k", "").is_ok();
-        assert!(gets(&acme, &owned) && gets(&Claim::Scope, &owned) && !gets(&globex, &owned));
-        let unowned = StoredResult::default();
-        assert!(gets(&globex, &unowned) && !gets(&Claim::Guest, &unowned));
+            let claim = example["owner"].as_str().map(Claim::of_owner).unwrap_or_default();
+            let note = claim.with_operation(&request.headers).note(&request);
+
+            assert_eq!(note.strip_prefix("POST /orders "), example["marks"].as_str());
+        }
+    }
+
+    #[test]
+    fn a_long_path_leaves_room_for_the_marks() {
+        let request = http::Request::post("/a".repeat(200)).body(()).unwrap().into_parts().0;
+
+        let note = Claim::of_guest().with_operation(&request.headers).note(&request);
+
+        assert_eq!((note.len(), note.rsplit(' ').map_while(as_mark).count()), (NOTE_BYTES_MAX, 2));
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! A request with an `Idempotency-Key` runs once, in all processes that use the same Tenure.
 //! Retries get the stored response with `Idempotent-Replayed: true`. The service runs to its end
-//! even if the client disconnects. Streams reach the client as they are produced, and logins always
-//! run. The rules and the defaults are those of `tenure gate`.
+//! even if the client disconnects. Streams reach the client as they are produced. The rules and the
+//! defaults are those of `tenure gate`. Exempt a login with [`IdempotencyLayer::ignore_key`].
 //!
 //! The layer refuses some requests with problem+json and a stable `type`:
 //!
@@ -14,7 +14,7 @@
 //!   may be done. A person has to decide (`tenure once reconcile`). With [`OnUnknown::Retry`], the
 //!   request runs again instead. The extension [`Attempt`] has an [effect
 //!   key](Attempt::effect_key), with which other systems can detect the repeat.
-//! - 409 `caller-unsure`: the key is not random, and the stored response may be another customer's.
+//! - 409 `caller-unsure`: the key is not random, and its first request may be another customer's.
 //! - 413: the body is too large.
 //! - 422: the key was first used for another request.
 //! - 503: Tenure is unavailable, and nothing ran.
@@ -102,9 +102,9 @@ use crate::transport::client::Client;
 use crate::transport::declare::setters;
 use crate::transport::error::Code;
 use crate::web::http::{
-    Claim, KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, RequestFacts, Retry,
-    WAIT, check_guest_key, check_key, event_address, fingerprint, host_owner, is_guest, is_login,
-    is_placeholder, is_random, key_in, replayed, replayed_trailers, scope,
+    Claim, Hints, KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, RequestFacts,
+    Retry, WAIT, check_guest_key, check_key, event_address, fingerprint, is_guest, is_placeholder,
+    is_random, key_in, replayed, replayed_trailers, scope,
 };
 pub use crate::web::http::{
     IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED,
@@ -119,11 +119,14 @@ const SERVICE_MISSING: &str = "the idempotency layer needs `.service(NAME)` or T
     scope in `tenure once list`. Otherwise choose a name that never changes";
 /// What the log advises if a response is withheld.
 const OWNER_ADVICE: &str = "let `principal` name each caller with its tenant, or use `service_of`";
+/// What the log advises if a redirect or a client error is replayed.
+const REPLAY_ADVICE: &str = "give it the header `Idempotency-Outcome: retryable`";
 
 type ServiceName = Arc<dyn Fn(&Parts) -> String + Send + Sync>;
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
 type Settle =
     Arc<dyn Fn(UnknownOutcome, Request<Bytes>) -> BoxFuture<'static, Settlement> + Send + Sync>;
+type Predicate<T> = Arc<dyn Fn(&T) -> bool + Send + Sync>;
 type EventId = Arc<dyn Fn(&Parts, &Bytes) -> Option<String> + Send + Sync>;
 
 /// Adds idempotency keys to a service.
@@ -132,7 +135,8 @@ pub struct IdempotencyLayer {
     records: Idempotent,
     wait: Duration,
     required: bool,
-    protects_logins: bool,
+    ignores_key: Predicate<Parts>,
+    is_random: Predicate<str>,
     service: Option<ServiceName>,
     principal: Principal,
     /// Finds the key of a webhook's event. `None` for other routes.
@@ -170,7 +174,8 @@ impl IdempotencyLayer {
             records: client.idempotent("").retention(RETENTION).key_retention(KEY_RETENTION),
             wait: WAIT,
             required: true,
-            protects_logins: false,
+            ignores_key: Arc::new(|_| false),
+            is_random: Arc::new(|_| false),
             service: fixed_name(service),
             principal: Arc::new(principal),
             event_id: None,
@@ -207,7 +212,7 @@ impl IdempotencyLayer {
         let layer = Self::new(client, |_| Some("webhook".to_owned()));
         let records = layer.records.clone().webhook(true);
         let layer = Self { event_id: Some(Arc::new(event_id)), records, ..layer };
-        layer.status_policy(success_only).on_unknown(OnUnknown::Retry).protect_logins(true)
+        layer.status_policy(success_only).on_unknown(OnUnknown::Retry)
     }
 
     /// Sets a function that decides an unknown outcome when a retry arrives, like
@@ -232,10 +237,17 @@ setters! { impl IdempotencyLayer;
     /// Default: true.
     fn required(it, required: bool) { it.required = required }
 
-    /// Whether paths such as `/login` or `/oauth/token` are treated like all others. By default
-    /// they always run, because a retry needs a new cookie, and the response is secret. Set this if
-    /// you add the layer to such a route on purpose.
-    fn protect_logins(it, protect: bool) { it.protects_logins = protect }
+    /// Selects the requests that bypass the layer, even with a key. Use this for a login, whose
+    /// retry needs a new cookie, and whose response is secret.
+    fn ignore_key(it, ignores: impl Fn(&Parts) -> bool + Send + Sync + 'static) {
+        it.ignores_key = Arc::new(ignores);
+    }
+
+    /// Selects further keys that no two callers can share, such as nanoids. By default, only
+    /// [UUIDs of version 4 or 7](crate::http::is_random) count as random.
+    fn random_keys(it, is_random: impl Fn(&str) -> bool + Send + Sync + 'static) {
+        it.is_random = Arc::new(is_random);
+    }
 
     /// The name of the service to which the keys belong. It must be the same in all processes of
     /// the service, and never change. Default: `TENURE_SERVICE`. Without a name, adding the layer
@@ -303,7 +315,7 @@ impl<S> Layer<S> for IdempotencyLayer {
 
     fn layer(&self, inner: S) -> Self::Service {
         assert!(self.service.is_some(), "{SERVICE_MISSING}");
-        IdempotencyService { inner, settings: Arc::new(self.clone()) }
+        IdempotencyService { inner, settings: Arc::new(self.clone()), hints: Arc::default() }
     }
 }
 
@@ -312,6 +324,7 @@ impl<S> Layer<S> for IdempotencyLayer {
 pub struct IdempotencyService<S> {
     inner: S,
     settings: Arc<IdempotencyLayer>,
+    hints: Arc<Hints>,
 }
 
 impl<S> std::fmt::Debug for IdempotencyService<S> {
@@ -346,7 +359,7 @@ where
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
 
-        let settings = self.settings.clone();
+        let (settings, hints) = (self.settings.clone(), self.hints.clone());
         let (mut parts, body) = request.into_parts();
         let cors = settings.cors.entry(&parts);
 
@@ -362,7 +375,7 @@ where
         let body = boxed(body);
         Box::pin(async move {
             // A replay or a refusal is sent without calling the service.
-            let (attempt, body, claim) = match begin(&settings, &parts, body, key).await {
+            let (attempt, body, claim) = match begin(&settings, &hints, &parts, body, key).await {
                 Ok(granted) => granted,
                 Err(mut response) => {
                     cors.apply(response.headers_mut());
@@ -374,7 +387,7 @@ where
             parts.headers.remove(ACCEPT_ENCODING);
             parts.extensions.insert(attempt.clone());
             let recorder = Recorder {
-                request: RequestFacts::of(&parts, &body).running_as(&attempt),
+                request: RequestFacts::of(&parts).running_as(&attempt),
                 claim,
                 attempt,
                 status_policy: settings.status_policy,
@@ -440,6 +453,7 @@ where
 /// run, returns the response to send instead.
 async fn begin(
     settings: &IdempotencyLayer,
+    hints: &Hints,
     parts: &Parts,
     mut body: BoxBody,
     key: Result<KeySource, Rejection>,
@@ -470,15 +484,10 @@ async fn begin(
     })?;
 
     let scope = scope_of(settings, parts, &sender, &key).await.map_err(refuse)?;
-    let claim = if settings.event_id.is_some() || is_random(&key) {
-        Claim::Scope
-    } else if is_guest(&sender.caller) {
-        Claim::Guest
-    } else {
-        Claim::Owner(host_owner(parts))
-    };
+    let claim = claim_of(settings, parts, &sender, &key);
+    hints.on_request(&claim, &key);
 
-    let mut records = settings.records.clone().scope(scope);
+    let mut records = settings.records.clone().scope(scope).note(claim.note(parts));
     // A provider may change everything except the id between two deliveries of an event.
     if settings.event_id.is_none() {
         let fingerprint = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
@@ -505,15 +514,31 @@ async fn begin(
     match outcome {
         Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content, claim)),
         Ok(BeginOutcome::Replay(stored)) => {
-            claim.check(&stored.result, &key, OWNER_ADVICE).map_err(refuse)?;
+            claim.check(&stored, &key, OWNER_ADVICE).map_err(refuse)?;
+            hints.on_replay(&stored, REPLAY_ADVICE);
             Err(replay(&stored))
         }
         Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Rejection::in_flight(&flight))),
         Err(error) if settings.settle.is_some() && error.code() == Some(Code::NeedsReconcile) => {
             Err(refuse(Rejection::of(&error).until_settled()))
         }
-        Err(error) => Err(refuse(Rejection::of(&error))),
+        Err(error) => Err(refuse(claim.refusal(&error, &key, OWNER_ADVICE))),
     }
+}
+
+fn claim_of(settings: &IdempotencyLayer, parts: &Parts, sender: &Sender, key: &str) -> Claim {
+    if settings.event_id.is_some() {
+        return Claim::default();
+    }
+
+    let claim = if is_random(key) || (settings.is_random)(key) {
+        Claim::default()
+    } else if is_guest(&sender.caller) {
+        Claim::of_guest()
+    } else {
+        Claim::of_host(parts)
+    };
+    claim.with_operation(&parts.headers)
 }
 
 async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Rejection> {
@@ -570,10 +595,7 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource
     // An outer idempotency layer may already have begun an attempt for the key. This layer would
     // then wait for its own request.
     let is_begun = parts.extensions.get::<Attempt>().is_some();
-    if parts.method.is_safe()
-        || is_begun
-        || (!settings.protects_logins && is_login(parts.uri.path()))
-    {
+    if parts.method.is_safe() || is_begun || (settings.ignores_key)(parts) {
         return Ok(None);
     }
     if let Some(event_id) = &settings.event_id {
@@ -595,7 +617,8 @@ struct Sender {
 
 fn sender_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Sender, Rejection> {
     let Some(caller) = (settings.principal)(parts).filter(|name| !is_placeholder(name)) else {
-        let reason = "a request with a key needs a known caller";
+        let reason = "a request with a key needs a known caller. For a route that needs no \
+            protection, such as a login, the service can set `ignore_key`";
         return Err(Rejection::new(
             StatusCode::UNAUTHORIZED,
             "caller-missing",

@@ -5,22 +5,17 @@
 
 use http::header::{HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use http::{StatusCode, Uri, request::Parts};
-use memchr::memmem::find;
 use percent_encoding::percent_decode_str;
 
 use crate::once::idempotent::Attempt;
-use crate::web::http::{StatusPolicy, Verdict, has_forgery_token, is_login_page};
+use crate::web::http::{StatusPolicy, Verdict};
 use crate::web::owner::FORWARDED_HOST;
 
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-/// Marks Tenure's own refusal of a request that has not begun, even if a service has passed it on
-/// without its headers.
-const IN_FLIGHT: &[u8] = b"urn:tenure:idempotency:in-flight";
 
 /// What the verdict about a response must know of its request.
 #[derive(Clone, Debug)]
 pub struct RequestFacts {
-    has_forgery_token: bool,
     follows_unknown: bool,
     uri: Uri,
     /// The host and the scheme that the client has used, as a proxy reports them.
@@ -31,10 +26,9 @@ pub struct RequestFacts {
 impl RequestFacts {
     /// Notes the facts of a request, before the service consumes it.
     #[must_use]
-    pub fn of(request: &Parts, body: &bytes::Bytes) -> Self {
+    pub fn of(request: &Parts) -> Self {
         let header = |name| request.headers.get(name).filter(|value| !value.is_empty()).cloned();
         Self {
-            has_forgery_token: has_forgery_token(&request.headers, body),
             follows_unknown: false,
             uri: request.uri.clone(),
             host: header(FORWARDED_HOST).or_else(|| header(HOST)),
@@ -48,23 +42,17 @@ impl RequestFacts {
         Self { follows_unknown: attempt.follows_unknown(), ..self }
     }
 
-    /// The verdict for a response without the header `Idempotency-Outcome`. Before `body` is known,
-    /// pass an empty one, and ask again if the response is to be stored.
+    /// The verdict for a response without the header `Idempotency-Outcome`.
     #[must_use]
     pub fn verdict(
         &self,
         policy: StatusPolicy,
         status: StatusCode,
         headers: &HeaderMap,
-        body: &[u8],
     ) -> Verdict {
-        let location = headers.get(LOCATION).and_then(|it| it.to_str().ok()).unwrap_or_default();
         let did_nothing = match status.as_u16() {
-            // If the CSRF token is too old, Rails responds with 422 and ASP.NET with 400. The page
-            // then sends the same request with a new token.
-            400 | 422 => self.has_forgery_token,
-            307 | 308 => is_login_page(location) || self.has_only_moved(location),
-            409 => headers.contains_key(RETRY_AFTER) || find(body, IN_FLIGHT).is_some(),
+            307 | 308 => self.has_only_moved(location(headers)),
+            409 => headers.contains_key(RETRY_AFTER),
             _ => false,
         };
         if did_nothing {
@@ -79,11 +67,27 @@ impl RequestFacts {
         }
     }
 
+    /// Whether a redirect leads to `target`, whatever its query. That is a whole URL, or a path on
+    /// the request's own host.
+    #[must_use]
+    pub fn leads_to(&self, headers: &HeaderMap, target: &str) -> bool {
+        let location = location(headers).split(['?', '#']).next().unwrap_or_default();
+        let own_path = location.parse::<Uri>().ok().filter(|url| {
+            let host = url.authority().map(|it| without_usual_port(it.as_str()));
+            host.is_some_and(|host| host.eq_ignore_ascii_case(without_usual_port(self.host())))
+        });
+        location == target || own_path.is_some_and(|url| url.path() == target)
+    }
+
+    fn host(&self) -> &str {
+        let authority = self.uri.authority().map(http::uri::Authority::as_str);
+        first_value(self.host.as_ref()).or(authority).unwrap_or_default()
+    }
+
     /// Whether `location` is the request's own URL with another scheme or host.
     fn has_only_moved(&self, location: &str) -> bool {
         let scheme = first_value(self.scheme.as_ref()).or(self.uri.scheme_str()).unwrap_or("http");
-        let authority = self.uri.authority().map(http::uri::Authority::as_str);
-        let host = first_value(self.host.as_ref()).or(authority).unwrap_or_default();
+        let host = self.host();
 
         let own_scheme =
             if location.starts_with("//") { format!("{scheme}:") } else { String::new() };
@@ -99,6 +103,10 @@ impl RequestFacts {
             && without_usual_port(new_host.as_str()).eq_ignore_ascii_case(without_usual_port(host));
         is_same_resource && !is_same_origin
     }
+}
+
+fn location(headers: &HeaderMap) -> &str {
+    headers.get(LOCATION).and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
 fn first_value(header: Option<&HeaderValue>) -> Option<&str> {
@@ -121,7 +129,7 @@ mod tests {
         for example in [list(&shared["statuses"]), list(&shared["redirects"])].concat() {
             let text = |name: &str| example[name].as_str();
             let request = http::Request::post(text("url").unwrap_or("/")).body(()).unwrap();
-            let facts = RequestFacts::of(&request.into_parts().0, &bytes::Bytes::new());
+            let facts = RequestFacts::of(&request.into_parts().0);
             let fields = [
                 ("outcome", IDEMPOTENCY_OUTCOME),
                 ("retry_after", RETRY_AFTER),
@@ -131,9 +139,8 @@ mod tests {
             let mut headers = HeaderMap::from_iter(headers.into_iter().flatten());
 
             let status = example["status"].to_string().parse().unwrap();
-            let body = text("body").unwrap_or_default().as_bytes();
             let stated = take_outcome_header(&mut headers);
-            let is = match stated.unwrap_or(facts.verdict(standard, status, &headers, body)) {
+            let is = match stated.unwrap_or(facts.verdict(standard, status, &headers)) {
                 Verdict::Store => "store",
                 Verdict::Release => "release",
                 Verdict::Ambiguous => "unknown",

@@ -14,28 +14,22 @@ use hyper::body::Incoming;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    MEMORY_PER_BODY_BYTE, Rejection, RequestFacts, Retry, check_guest_key, event_address,
-    fingerprint, form_field, is_random, scope,
+    Claim, MEMORY_PER_BODY_BYTE, OPERATIONS, Rejection, RequestFacts, Retry, check_guest_key,
+    event_address, fingerprint, form_field, scope,
 };
 use tenure_client::{Code, Fingerprint, Idempotent};
 use tokio::sync::SemaphorePermit;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
-use super::{
-    KeyedRequest, READING_KIB_MAX, SCOPE_PREFIX, SHORT_RESPONSE_MAX, as_mark, note, with_proof,
-};
+use super::{KeyedRequest, READING_KIB_MAX, SCOPE_PREFIX, SHORT_RESPONSE_MAX, as_mark, with_proof};
 use crate::caller::{Caller, GUEST, escape_word, site, split_query};
-use crate::config::{self, KeyLocation, Route};
+use crate::config::{self, KeyLocation, Route, normalize_path};
 use crate::owner;
 use crate::proxy::{GateState, ResponseBody};
 use crate::spool::{BufferedBody, Spool};
 use crate::upstream::drain;
 
-/// Headers that select the operation, so that requests with the same method, path and body may have
-/// different effects.
-const OPERATIONS: [&str; 5] =
-    ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
 /// How long a client may pause while sending a request body.
 const BODY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The size limit for comparing bodies by content. Larger bodies are compared byte by byte, unless
@@ -43,8 +37,6 @@ const BODY_PAUSE_MAX: Duration = Duration::from_secs(30);
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
 /// The most fields of a body that is larger than [`COMPARED_BYTES_MAX`], and must still be parsed.
 const FIELDS_MAX: usize = 1_000_000;
-/// The maximum length of an idempotency record's note, in bytes.
-const NOTE_BYTES_MAX: usize = 256;
 
 impl GateState {
     /// Reads the whole request, and determines its idempotency key, its caller and its records.
@@ -89,8 +81,9 @@ impl GateState {
             split_query(parts.uri.query().unwrap_or_default(), &route.ignore_fields);
         let original_uri = parts.uri.clone();
         let path = original_uri.path();
+        let is_secret = route.is_secret(&normalize_path(path));
         let compared_uri =
-            if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
+            if query.is_empty() || is_secret { path.to_owned() } else { format!("{path}?{query}") };
         parts.uri = compared_uri.parse().unwrap_or(parts.uri);
 
         // A webhook provider may change everything except the event id between attempts. It sends
@@ -101,6 +94,9 @@ impl GateState {
         let content = if is_event {
             // All events get the fingerprint of an empty request, so that only their keys count.
             fingerprint(&Request::new(()).into_parts().0, &[], &Bytes::new(), &[])
+        } else if is_secret {
+            // A password could be guessed from a digest.
+            content_fingerprint(route, &parts, &Bytes::new())
         } else if memory_permit.is_some() {
             // The body is large, so this takes a while.
             block_in_place(|| content_fingerprint(route, &parts, &text))
@@ -108,15 +104,20 @@ impl GateState {
             content_fingerprint(route, &parts, &text)
         };
         parts.uri = original_uri;
-        let facts = RequestFacts::of(&parts, &text);
+        let facts = RequestFacts::of(&parts);
         drop((text, memory_permit));
 
-        let caller = match &route.caller {
+        let mut caller = match &route.caller {
             Some(config::CallerSource::Check(pointer)) => {
                 self.caller_from_check(route, &parts, pointer).await?
             }
             _ => Caller::of(route, &parts.headers, &query_credentials),
         };
+
+        // A password could be guessed from this digest too. No replay needs it.
+        if is_secret {
+            caller.proof = Default::default();
+        }
 
         // All guests share their keys, so these must be long. Event ids may be short,
         // because a single provider chooses all of them.
@@ -126,7 +127,6 @@ impl GateState {
 
         // Release 0.1.0 gave some requests another scope. They keep it while it has their record.
         let mut chosen = self.records_for(route, &parts, &address, &caller, &content, &key);
-        let mut caller = caller;
         let old_caller = caller.in_old_records(route);
         if old_caller.is_some() || old_address.is_some() {
             let old_caller = old_caller.unwrap_or_else(|| caller.clone());
@@ -141,10 +141,16 @@ impl GateState {
         let (records, second) = chosen;
 
         // A provider sends an event to each registered URL, whatever its id looks like.
-        let is_random = is_random(&key);
-        let host = (is_random && !is_event).then(|| self.host_record(route, &parts));
-        let claim = owner::claim(route, &caller, &parts.headers, is_random);
-        let records = records.note(owner::add_to_note(&claim, &note(&parts), NOTE_BYTES_MAX));
+        let is_random = route.is_random(&key);
+        let is_bound_to_host = !is_event && (is_random || !route.hosts_are_tenants);
+        let host = is_bound_to_host.then(|| self.host_record(route, &parts));
+
+        let mut claim = owner::claim(route, &caller, &parts.headers, is_random);
+        route.hints.on_request(&claim, &key);
+        if is_secret && !is_random {
+            claim = Claim::of_guest();
+        }
+        let records = records.note(claim.note(&parts));
         Ok(Ok(KeyedRequest {
             route: route.clone(),
             parts,
@@ -153,6 +159,7 @@ impl GateState {
             key,
             caller,
             claim,
+            is_secret,
             content,
             records,
             second,
@@ -245,7 +252,7 @@ impl GateState {
         let scope = self.scope(route, parts, "any-host".to_owned(), parts.uri.path());
         let records =
             self.client.idempotent(scope).fingerprint(Fingerprint::of(site(&parts.headers)));
-        as_mark(records).retention(route.key_retention.max(route.retention))
+        as_mark(records).retention(route.key_lifetime())
     }
 
     /// The scope of a key: service, caller, method and path. The route may add headers to the

@@ -38,9 +38,9 @@
 //!
 //! # One key, several hosts
 //!
-//! The host is part of each scope, because two hosts behind one gate may use the same key. A random
-//! key under another host can only be a retry. So such a key has a third record, in a scope without
-//! the host, whose fingerprint is the host that has used it.
+//! The host is part of each scope, but a key under another host may be a retry, as after a
+//! failover. So a key has a third record, in a scope without the host, whose fingerprint is the
+//! host that has used it. If a route's hosts are tenants, only its random keys have that record.
 
 mod hook;
 mod identity;
@@ -115,13 +115,15 @@ pub(crate) struct KeyedRequest {
     key: String,
     caller: Caller,
     claim: Claim,
+    /// See [`Route::is_secret`].
+    is_secret: bool,
     /// The fingerprint of the content, without the caller.
     content: Fingerprint,
     records: Idempotent,
     /// A second idempotency record for the same key. It detects the same request with another kind
     /// of credentials, or a different request with the same opaque token.
     second: Option<Idempotent>,
-    /// The record that binds a random key to its host.
+    /// The record that binds the key to its host.
     host: Option<Idempotent>,
     /// The resource and the fencing token of the request.
     pub(crate) fence: Option<(String, u64)>,
@@ -131,8 +133,8 @@ pub(crate) struct KeyedRequest {
 struct Run {
     attempt: Attempt,
     marks: Marks,
-    /// The second record with a longer retention, if an earlier request has finished it.
-    shared: Option<Idempotent>,
+    /// The marks that another request has begun, each with a retention that covers this one.
+    shared: Vec<Idempotent>,
     /// Keeps the gate running until the end of the attempts is stored.
     draining: watch::Receiver<bool>,
 }
@@ -211,7 +213,7 @@ fn with_proof(content: &Fingerprint, caller: &Caller, key: &str) -> Fingerprint 
 
 /// Whether a key resembles a UUID rather than `subscription-2026-12`: it is long, and within its
 /// words, digits and letters of either case alternate often. It decides the order of a fingerprint,
-/// so it can never change. [`is_random`](tenure_client::http::is_random) is the better test.
+/// so it can never change.
 fn alternates_often(key: &str) -> bool {
     let class = |byte: u8| (byte.is_ascii_digit(), byte.is_ascii_uppercase());
     let alternates = |pair: &&[u8]| {

@@ -8,17 +8,18 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, SET_COOKIE};
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
+use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    NOT_STORED_HEADERS, Rejection, TRAILER, Verdict, call_status, leads_to_login, replayed,
+    NOT_STORED_HEADERS, Rejection, RequestFacts, TRAILER, Verdict, call_status, replayed,
     replayed_trailers, stored_headers, stored_trailers, take_outcome_header,
 };
-use tenure_client::{BODY_BYTES_MAX, BodySink, Replay, StoredResult};
+use tenure_client::{BODY_BYTES_MAX, BodySink, Replay, StoredResult, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::running::AttemptEnd;
 use super::{Delivery, EXPIRES, KeyedRequest, OMITTED, ReceivedBody, Run, http_date};
-use crate::config::{Route, Store};
+use crate::config::{FreeingResponse, Route, Store};
 use crate::header_case;
 use crate::metrics::Outcome;
 use crate::proxy::{GateState, ResponseBody};
@@ -45,14 +46,13 @@ impl GateState {
         let stated_verdict = take_outcome_header(&mut head.headers);
         let is_stated = stated_verdict.is_some();
         let facts = keyed.facts.clone().running_as(&run.attempt);
-        let verdict_for = |status, headers: &HeaderMap, body: &[u8]| {
-            let policy = route.status_policy();
-            stated_verdict.unwrap_or_else(|| facts.verdict(policy, status, headers, body))
+        let verdict_for = |status, headers: &HeaderMap| {
+            stated_verdict.unwrap_or_else(|| verdict(route, &facts, status, headers))
         };
 
         // A response that is not to be stored passes straight through.
         let head_status = call_status(&head.headers).unwrap_or(head.status);
-        let head_verdict = verdict_for(head_status, &head.headers, b"");
+        let head_verdict = verdict_for(head_status, &head.headers);
         if head_verdict != Verdict::Store {
             self.end_without_storing(keyed, &run, head_verdict, is_stated, head_status).await;
             drop(reply.send(Response::from_parts(head, ResponseBody::App(body))));
@@ -60,15 +60,14 @@ impl GateState {
         }
 
         let stored_head = head_to_store(route, &head, head_status).await;
-        head.headers.insert(EXPIRES, http_date(route.key_retention.max(route.retention)));
+        head.headers.insert(EXPIRES, http_date(route.key_lifetime()));
         let ReceivedBody { copy, trailers, completion, delivery } =
             self.receive_body(&head, body, reply).await;
 
-        // End the attempt. The verdict may change with the body, and gRPC has its status in the
-        // trailers.
+        // End the attempt. The verdict may change, because gRPC has its status in the trailers.
         let mut result = complete_result(stored_head, copy, &trailers);
         let final_status = call_status(&trailers).unwrap_or(head_status);
-        let final_verdict = verdict_for(final_status, &head.headers, &result.body);
+        let final_verdict = verdict_for(final_status, &head.headers);
         let mut is_superseded = false;
         if completion.is_err() {
             self.unknown(keyed, &run, "an incomplete response").await;
@@ -77,7 +76,9 @@ impl GateState {
             self.end_without_storing(keyed, &run, final_verdict, is_stated, final_status).await;
         } else {
             self.metrics.count(Outcome::Executed);
-            if route.store == Store::Status {
+            if keyed.is_secret {
+                result = without_content(result.status);
+            } else if route.store == Store::Status {
                 (result.body, result.not_retained) = Default::default();
             }
             is_superseded = run.end(AttemptEnd::Result(result)).await;
@@ -154,6 +155,30 @@ impl GateState {
     }
 }
 
+fn verdict(
+    route: &Route,
+    request: &RequestFacts,
+    status: StatusCode,
+    headers: &HeaderMap,
+) -> Verdict {
+    let frees_key = |response: &FreeingResponse| match response {
+        FreeingResponse::Status(code) => status == *code,
+        FreeingResponse::Redirect(target) => {
+            status.is_redirection() && request.leads_to(headers, target)
+        }
+    };
+    if route.frees_key.iter().any(frees_key) {
+        return Verdict::Release;
+    }
+    request.verdict(route.status_policy(), status, headers)
+}
+
+/// A result that only says that its request has run.
+fn without_content(status: u32) -> StoredResult {
+    let nothing = v1::IdempotencyBodyLost { size: 0, sha256: Sha256::digest([]).to_vec().into() };
+    StoredResult { status, not_retained: Some(nothing), ..StoredResult::default() }
+}
+
 /// Reads a response body into `held`, and calls `each` with each frame. Returns how the body has
 /// ended, or `None` if it is too slow or too large to be held back.
 async fn hold_body(
@@ -221,9 +246,8 @@ async fn head_to_store(
     StoredResult {
         status: u32::from(head.status.as_u16()),
         headers: headers_to_store(route, head).await,
-        // After a client error or a redirect to the login page, a corrected or authenticated
-        // request may reuse the idempotency key.
-        replaceable: status.is_client_error() || leads_to_login(head),
+        // After a client error, a corrected request may reuse the idempotency key.
+        replaceable: status.is_client_error(),
         ..StoredResult::default()
     }
 }

@@ -27,10 +27,20 @@ use crate::upstream::{Failure, Reuse, UpstreamRequestBody, UpstreamResponseBody}
 const RUN_MAX: Duration = Duration::from_secs(3_600);
 /// How often one request tries to begin an attempt.
 const BEGIN_TRIES: usize = 6;
+/// What the log advises if a redirect or a client error is replayed.
+const REPLAY_ADVICE: &str = "list its status or the redirect's target in the route's `frees_key`, \
+    or give it the header `Idempotency-Outcome: retryable`";
 
 impl GateState {
     /// Runs a request once for its key.
     pub(crate) async fn once(self: &Arc<Self>, keyed: KeyedRequest) -> Response<ResponseBody> {
+        let mut keys_are_usable = self.keys_are_usable.clone();
+        let waiting = keys_are_usable.wait_for(|are_usable| *are_usable);
+        if !timeout(STORE_WAIT, waiting).await.is_ok_and(|usable| usable.is_ok()) {
+            let reason = "the service that stores the keys is unavailable, so this try did nothing";
+            return self.refuse(Rejection::unavailable(reason));
+        }
+
         let run = match self.begin(&keyed).await {
             Ok(run) => run,
             Err(response) => return response,
@@ -69,10 +79,11 @@ impl GateState {
         let draining = self.draining.subscribe();
         let (outcome, second_outcome, host_outcome) = self.begin_all(keyed, &draining).await;
 
-        let second_age = match &second_outcome {
-            Some(Ok(BeginOutcome::Replay(replay))) => Some(replay.finished),
-            _ => None,
-        };
+        // Several callers can share a mark, so it must last as long as the newest of their keys.
+        let second = extended(&keyed.second, &second_outcome, keyed.route.retention);
+        let host = extended(&keyed.host, &host_outcome, keyed.route.key_lifetime());
+        let shared = second.into_iter().chain(host).collect();
+
         let (second, second_error) = mark_or_objection(second_outcome);
         let (host, host_error) = mark_or_objection(host_outcome);
         let marks = Marks { second, host };
@@ -95,22 +106,23 @@ impl GateState {
         };
         if let Some(refusal) = refusal {
             if let Ok(BeginOutcome::Granted(attempt)) = outcome {
-                Run { attempt, marks, shared: None, draining }.end(AttemptEnd::NothingRan).await;
+                Run { attempt, marks, shared: Vec::new(), draining }
+                    .end(AttemptEnd::NothingRan)
+                    .await;
             } else {
                 marks.release().await;
             }
             return Err(self.refuse(refusal));
         }
 
-        self.resolve_begin(keyed, newest_token, draining, outcome, marks, second_age).await
+        self.resolve_begin(keyed, newest_token, draining, outcome, marks, shared).await
     }
 
     /// Turns the `outcome` of beginning the key's main record into a run, or else into the client's
     /// response (`Err`). It begins again if the obstacle can be removed: by waiting for a running
     /// attempt, by settling an unknown outcome, or by checking the caller's new credentials.
     ///
-    /// `newest_token` is the newest token that the gate had seen before `outcome`. `second_age`
-    /// is the time since an earlier request finished the second record.
+    /// `newest_token` is the newest token that the gate had seen before `outcome`.
     async fn resolve_begin(
         &self,
         keyed: &KeyedRequest,
@@ -118,7 +130,7 @@ impl GateState {
         draining: watch::Receiver<bool>,
         outcome: BeginResult,
         marks: Marks,
-        second_age: Option<Duration>,
+        shared: Vec<Idempotent>,
     ) -> Result<Run, Response<ResponseBody>> {
         let mut records = keyed.records.clone();
         let mut first_outcome = Some(outcome);
@@ -138,11 +150,6 @@ impl GateState {
                         continue;
                     }
 
-                    // Named callers share the second record, so it must last as long as the newest
-                    // of their responses.
-                    let shared = keyed.second.clone().zip(second_age);
-                    let shared =
-                        shared.map(|(records, age)| records.retention(age + keyed.route.retention));
                     let run = Run { attempt, marks, shared, draining };
 
                     // A token that has not grown shows that the records were lost or rolled back.
@@ -168,7 +175,7 @@ impl GateState {
                 Ok(BeginOutcome::Replay(replay)) => {
                     let (freed, kept) = marks.split(replay.result.replaceable);
                     tokio::join!(freed.release(), kept.finish());
-                    let claimed = owner::check(&keyed.claim, &replay.note, &keyed.key);
+                    let claimed = keyed.claim.check(&replay, &keyed.key, owner::ADVICE);
                     claimed.map_err(|refusal| self.refuse(refusal))?;
 
                     // The application may have revoked the caller's access since the first request.
@@ -176,6 +183,7 @@ impl GateState {
                         Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
                     }
                     self.metrics.count(Outcome::Replayed);
+                    keyed.route.hints.on_replay(&replay, REPLAY_ADVICE);
                     return Err(Box::pin(replay_response(&keyed.route, &replay)).await);
                 }
 
@@ -220,7 +228,7 @@ impl GateState {
                     has_passed_check = true;
                     records = records.fingerprint(stored);
                 }
-                Err(error) => return Err(self.refuse(Rejection::of(&error))),
+                Err(error) => return Err(self.refuse(refusal(keyed, &error))),
             }
         }
 
@@ -401,6 +409,20 @@ impl GateState {
     }
 }
 
+/// A mark that another request has begun, with a retention that lasts for `more` from now.
+fn extended(
+    mark: &Option<Idempotent>,
+    outcome: &Option<BeginResult>,
+    more: Duration,
+) -> Option<Idempotent> {
+    let age = match outcome.as_ref()? {
+        Ok(BeginOutcome::Replay(replay)) => replay.finished,
+        Ok(BeginOutcome::InFlight(_)) => Duration::ZERO,
+        _ => return None,
+    };
+    Some(mark.clone()?.retention(age + more))
+}
+
 /// A record that marks a key is granted to this request, was finished by an earlier one, or
 /// objects. It does not matter if its result is gone.
 fn mark_or_objection(outcome: Option<BeginResult>) -> (Option<Attempt>, Option<Error>) {
@@ -448,9 +470,22 @@ impl Marks {
     }
 }
 
+fn refusal(keyed: &KeyedRequest, error: &Error) -> Rejection {
+    let mut refusal = keyed.claim.refusal(error, &keyed.key, owner::ADVICE);
+    if keyed.is_secret && error.code() == Some(Code::ResultNotRetained) {
+        refusal.reason =
+            "the request has run, but its path looks like a login, so its response was \
+            not stored. To let a login run again, set `ignore_key = true` for its route in the \
+            settings of the gate. To store the response, set it to false"
+                .to_owned();
+    }
+    refusal
+}
+
 fn other_host() -> Rejection {
     let reason = "this key was first used under another host name, so the request does not run \
-        again: send the retry there. For a new request, use a new key";
+        again: send the retry there. For a new request, use a new key. If each host is another \
+        customer's, see `hosts_are_tenants` in the gate's guide";
     Rejection::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
 }
 
@@ -460,8 +495,8 @@ fn caller_unsure(keyed: &KeyedRequest) -> Rejection {
             "To let the application confirm the caller, set `check` in the settings of the gate"
         }
         None => {
-            "To let the application name the caller, set `check` and `caller = \"check:/FIELD\"` \
-             in the settings of the gate"
+            "To let the application name the callers of new keys, set `check` and \
+             `caller = \"check:/FIELD\"` in the settings of the gate"
         }
     };
     let reason = format!(
@@ -526,11 +561,15 @@ impl Run {
                 }
             };
 
-            // Beginning a shared second record again extends its retention.
-            if let Some(shared) = shared.filter(|_| !frees_key)
-                && let Err(error) = Box::pin(shared.begin(attempt.key())).await
-            {
-                tracing::debug!(%error, "a second record keeps its retention");
+            // Beginning a shared mark again extends its retention. Its own request may have freed
+            // it.
+            for shared in shared.iter().filter(|_| !frees_key) {
+                let (mark, error) =
+                    mark_or_objection(Some(Box::pin(shared.begin(attempt.key())).await));
+                Marks { second: mark, host: None }.finish().await;
+                error.inspect(
+                    |error| tracing::debug!(%error, "a second record keeps its retention"),
+                );
             }
 
             if let Err(error) = &stored {

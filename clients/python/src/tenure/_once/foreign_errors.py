@@ -314,11 +314,10 @@ def _passed_untested_library(error: BaseException) -> bool:
     may have tried several times, and raised the last error unchanged."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     frames = [frame for frame in frames if _package_of(frame) not in ("contextlib", "tenure")]
-    for frame in frames:
-        # Deeper frames of other packages only observe the call, as tracing libraries do.
+    for at, frame in enumerate(frames):
         package = _package_of(frame)
         if package in _HTTP_CLIENTS or package == "smtplib":
-            return False
+            return _calls_other_transport(frames[at:])
         if package == "xmlrpc":
             return True  # It repeats a request after a broken connection, and keeps no trace.
 
@@ -326,6 +325,15 @@ def _passed_untested_library(error: BaseException) -> bool:
         if is_installed and package not in (_package_of(frames[0]), "django"):
             return True
     return False
+
+
+def _calls_other_transport(frames: list[FrameType]) -> bool:
+    """Whether a client has called other code, which has called the client again. That is a custom
+    transport or adapter, and it may have retried."""
+    packages = [_package_of(frame) for frame in frames]
+    while packages and packages[-1] not in _HTTP_CLIENTS:
+        packages.pop()
+    return any(it not in _HTTP_CLIENTS and it not in sys.stdlib_module_names for it in packages)
 
 
 def _is_connect_error(error: BaseException) -> bool:

@@ -5,6 +5,7 @@
 //! embedded in this process. The proxy itself is the crate `tenure-gate`.
 
 mod service;
+mod start_check;
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -18,12 +19,14 @@ use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
 use tenure_client::{Client, ClientOptions, Code, Decision, Error, Registration, ServiceInstance};
 use tenure_gate::config::{Pattern, Settings, normalize_path};
+use tenure_gate::scope_changes::ScopeCheck;
 use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record, noted_request};
 use tenure_server::{DirectoryError, Server, StartError};
 use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
 
+use self::start_check::StartCheck;
 use crate::commands::find::RecordPages;
 use crate::commands::once::ResultArgs;
 use crate::commands::serve;
@@ -53,7 +56,8 @@ type Request = (IdempotencyRecord, String);
     args_conflicts_with_subcommands = true,
     after_help = "Examples:
   tenure gate http://127.0.0.1:8000 --service shop
-  curl -H 'Idempotency-Key: 8f14e45f-ceea-467f' -d item=3 127.0.0.1:8080/orders
+  curl -H 'Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60' \\
+    -d item=3 127.0.0.1:8080/orders
 
 Send the same request again: the application sees it once, and you get the same response. \
 The keys are in the running server. Without one, add `--data-dir ~/shop-gate`. docs/guides/gate.md \
@@ -83,6 +87,10 @@ pub(crate) struct GateArgs {
         value_parser = NonEmptyStringValueParser::new()
     )]
     service: Option<String>,
+    /// Start although retries of kept keys could run again. The refusal names the ID, which accepts
+    /// no other change
+    #[arg(long, env = "TENURE_GATE_ACCEPT_CHANGE", value_name = "ID")]
+    accept_change: Vec<String>,
     /// Settings and routes as TOML
     #[arg(long, env = "TENURE_GATE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
@@ -217,7 +225,7 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
     let result = runtime.block_on(async {
         // Install the signal handler first, because the gate may be stopped as soon as it is ready.
         let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;
-        let (gate, member, registered) = tokio::select! {
+        let Started { gate, member, registered, scope_check } = tokio::select! {
             running = start(common, args, upstream, settings) => running?,
             _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
         };
@@ -229,12 +237,13 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
             }
         };
         let code = tokio::select! {
-            _ = terminate.recv() => ExitCode::SUCCESS,
-            _ = tokio::signal::ctrl_c() => ExitCode::SUCCESS,
+            _ = terminate.recv() => Ok(ExitCode::SUCCESS),
+            _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),
             fault = fault => {
                 tracing::error!("the member that keeps the records has stopped: {fault}");
-                ExitCode::from(exit::FAILURE)
+                Ok(ExitCode::from(exit::FAILURE))
             }
+            refusal = scope_check.refusal() => Err(refusal),
         };
 
         tracing::info!("stopping");
@@ -251,10 +260,17 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
         if let Some(member) = member {
             member.stop().await;
         }
-        Ok(code)
+        code
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
+}
+
+struct Started {
+    gate: Gate,
+    member: Option<Server>,
+    registered: Option<Registration>,
+    scope_check: StartCheck,
 }
 
 /// Starts the gate, registers it as a service instance, and prints its addresses. Its idempotency
@@ -264,7 +280,7 @@ async fn start(
     args: &GateArgs,
     upstream: Upstream,
     settings: Settings,
-) -> Result<(Gate, Option<Server>, Option<Registration>), Failure> {
+) -> Result<Started, Failure> {
     let listener = bind("--listen", &args.listen).await?;
     let pages =
         bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
@@ -293,6 +309,8 @@ async fn start(
         Some(directory) => service::in_own_directory(directory, &client, flag, &authority).await?,
         None => service::on_shared_cluster(flag, &authority)?,
     };
+    let check = ScopeCheck::new(&client, &service, &authority, &settings);
+    let scope_check = StartCheck::begin(check, args.accept_change.clone()).await?;
     let (registered, others) =
         register_and_find_peers(&client, address, &service, &authority, member.is_some()).await;
 
@@ -307,6 +325,7 @@ async fn start(
         service: service.clone(),
         command,
         directory,
+        keys_are_usable: scope_check.has_passed(),
     })?;
 
     // Report where the records are, and which other gates share them.
@@ -325,7 +344,7 @@ async fn start(
          records: {records} ({kept}; {shared})\npages: http://{pages_address}"
     );
     let _ = out.flush();
-    Ok((gate, member, registered))
+    Ok(Started { gate, member, registered, scope_check })
 }
 
 /// Creates the client for the gate's records, which are in the embedded `member` if there is one.

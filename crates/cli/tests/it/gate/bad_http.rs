@@ -103,7 +103,7 @@ fn ambiguous_requests_are_refused() {
         ),
         ("no HTTP", "EHLO shop.test\r\n\r\n".to_owned()),
     ];
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         for (label, bytes) in &bad {
             let responses = responses_to(&gate, bytes.replacen("\r\n", &format!("\r\n{key}"), 1));
             assert!(!responses.contains("charge"), "{label}: {responses}");
@@ -126,7 +126,7 @@ fn ambiguous_requests_are_refused() {
 fn length_and_chunks_never_arrive_together() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         for both in [
             "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n",
             "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
@@ -194,7 +194,7 @@ fn ambiguous_responses_do_not_reach_other_clients() {
         _ => charge(request, conn),
     });
     let gate = Gate::with_defaults(&app);
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         for path in ["/both", "/lengths", "/more"] {
             let host = format!("Host: {}.test\r\n", &path[1..]);
             let got = gate.send(&format!("POST {path}"), &format!("{host}{key}"), "");

@@ -190,7 +190,10 @@ fn a_guessed_key_is_worth_nothing() {
     {
         assert_eq!(by_stranger(key), ["400 key-malformed"; 2], "{key}");
     }
-    assert_eq!(by_stranger("8f14e45f-ceea-467f"), ["201 charge 2", "201 charge 2, again"]);
+    assert_eq!(
+        by_stranger("8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60"),
+        ["201 charge 2", "201 charge 2, again"]
+    );
     // Special characters in an idempotency key are treated literally.
     for key in ["../../etc/passwd", "' OR 1=1 --", "%0d%0aX-A: b", "a\\b"] {
         let result = gate.post("/a", key, "{}");

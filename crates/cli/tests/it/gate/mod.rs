@@ -8,7 +8,8 @@
 //! - `retries`: an honest retry could be refused.
 //! - `responses`: a client could get a wrong response.
 //! - `owners`: a customer could get the response of another, or a secret could be stored.
-//! - `names`: a gate could lose its keys with the name of its service.
+//! - `exchanges`: the table that the middlewares of all languages run too.
+//! - `names`: a gate could lose its keys with the name of its service, or with a setting.
 //! - `passing`: an application could stop working behind the gate.
 //! - `draft`: the requirements of the Idempotency-Key draft.
 //! - `bad_http`: attempts to split or join requests.
@@ -22,6 +23,7 @@ mod app;
 mod bad_http;
 mod chaos;
 mod draft;
+mod exchanges;
 mod fences;
 mod frozen;
 mod names;

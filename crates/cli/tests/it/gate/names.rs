@@ -115,3 +115,88 @@ fn a_second_gate_of_a_service_does_not_start_with_records_of_its_own() {
     let said = second(&[&upstream, "--service", "shop", "--command-timeout=1s"]);
     assert!(said.contains("--endpoints") && said.contains("--data-dir"), "{said}");
 }
+
+/// Runs a gate until it refuses to start, and returns its error and the flag that accepts it.
+fn refused_change(gate: &Gate) -> (String, [String; 2]) {
+    let said = refusal(Command::new(TENURE).args(&gate.flags));
+    let id = said.split("--accept-change ").nth(1).unwrap()[..8].to_owned();
+    (said, ["--accept-change".to_owned(), id])
+}
+
+fn change_settings(gate: &mut Gate, settings: &str) {
+    gate.kill();
+    fs::write(gate.directory.path().join("gate.toml"), settings).unwrap();
+}
+
+#[test]
+fn a_gate_refuses_each_change_of_its_scopes_until_that_one_is_accepted() {
+    const CALLER: &str = "caller = 'header:X-User'";
+    let app = App::charging();
+    let mut gate = Gate::with(&app, "# nothing");
+    gate.post("/pay", UUID, "{}");
+
+    // The last change is like the first, but the flag of that one no longer counts.
+    for (settings, name) in
+        [(CALLER, "`caller`"), ("", "`caller`"), (CALLER, "`caller`"), ("", "`caller`")]
+            .into_iter()
+            .chain([("scope_headers = ['X-Shop']", "`scope_headers`")])
+    {
+        change_settings(&mut gate, settings);
+        let (said, flag) = refused_change(&gate);
+        assert!(said.contains(name) && said.contains("`POST /pay`"), "{said}");
+
+        gate.flags.extend(flag);
+        gate.start_again();
+        gate.kill();
+        gate.start_again();
+    }
+}
+
+#[test]
+fn a_refusal_names_every_change_that_its_flag_would_accept() {
+    let app = App::charging();
+    let mut gate = Gate::with(&app, "# nothing");
+    gate.post("/a", UUID, "{}");
+    gate.post("/b", UUID, "{}");
+
+    let routes = [("/a", "caller = 'header:X-User'"), ("/b", "scope_headers = ['X-Shop']")];
+    let routes = routes.map(|(path, setting)| format!("[[route]]\nmatch = '{path}'\n{setting}\n"));
+    change_settings(&mut gate, &routes.concat());
+
+    let (said, _) = refused_change(&gate);
+    assert!(said.contains("`POST /a`") && said.contains("`POST /b`"), "{said}");
+}
+
+#[test]
+fn a_change_for_routes_without_keys_needs_no_flag() {
+    let app = App::charging();
+    let mut gate = Gate::with(&app, "# nothing");
+    gate.post("/pay", UUID, "{}");
+
+    change_settings(&mut gate, "[[route]]\nmatch = 'POST /refund'\ncaller = 'header:X-User'");
+    gate.start_again();
+
+    assert_eq!(gate.post("/pay", UUID, "{}"), "201 charge 1, again");
+}
+
+#[test]
+fn a_new_name_on_a_shared_cluster_is_refused_while_the_address_has_keys() {
+    let (server, app) = (Server::start(&[]), App::charging());
+    let upstream = format!("http://{}", app.address);
+    let start = |service| {
+        Gate::start(&upstream, "", &["--endpoints", &server.address, "--service", service])
+    };
+    let mut gate = start(&app.address);
+    gate.post("/pay", UUID, "{}");
+
+    gate.kill();
+    *gate.flags.last_mut().unwrap() = "shop".to_owned();
+    let (said, flag) = refused_change(&gate);
+    assert!(said.contains(&format!("`--service {}`", app.address)), "{said}");
+
+    gate.flags.extend(flag);
+    gate.start_again();
+
+    // Another application on the same cluster is not concerned.
+    Gate::start("http://127.0.0.1:1", "", &["--endpoints", &server.address, "--service", "mail"]);
+}

@@ -68,9 +68,9 @@ fn half_a_request_never_arrives() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     for (n, half) in [
-        "POST /charge/0 HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
+        "POST /charge/0 HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n\
          Content-Length: 20\r\n\r\n{\"amount\":",
-        "POST /charge/1 HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
+        "POST /charge/1 HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n\
          Transfer-Encoding: chunked\r\n\r\n5\r\n{\"amo\r\n",
     ]
     .into_iter()
@@ -83,7 +83,7 @@ fn half_a_request_never_arrives() {
         // this request.
         let _ = client.read_response("POST");
         assert_eq!(app.runs(), n, "{:?}", app.requests());
-        let headers = "Host: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n";
+        let headers = "Host: a\r\nIdempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n";
         let whole = gate.send(&format!("POST /charge/{n}"), headers, "{}");
         assert_eq!(whole.summary(), format!("201 charge {}", n + 1));
     }
@@ -418,6 +418,9 @@ fn a_request_whose_record_is_lost_while_it_runs_gets_its_response() {
         for record in
             serde_json::from_str::<serde_json::Value>(&listed.body)?["records"].as_array().unwrap()
         {
+            if record["key"] != "k" {
+                continue;
+            }
             let [scope, token] = ["scope", "attempt"].map(|field| record[field].as_str().unwrap());
             // This removes the record, as a restore does.
             let undo = serde_json::json!({"scope": scope, "key": "k", "attempt": token, "nothing_ran": true});
@@ -567,7 +570,7 @@ fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
     // Alternate between anonymous callers and callers with opaque tokens.
     let headers = |n: u64| {
         let token = if n.is_multiple_of(2) { "" } else { "Authorization: Bearer opaque\r\n" };
-        format!("Idempotency-Key: 8f14e45f-ceea-467f-{n}\r\n{token}")
+        format!("Idempotency-Key: 8f14e45f-ceea-467f-a8d2-{n:012}\r\n{token}")
     };
     for n in 0..keys {
         let mut client = Connection::to(&gate.address);

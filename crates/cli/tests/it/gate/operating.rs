@@ -68,7 +68,7 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     let gate = Gate::with_defaults(&app);
     let post = |n| {
         assert_eq!(
-            gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"),
+            gate.post("/a", &format!("8f14e45f-ceea-467f-a8d2-{n:012}"), "{}"),
             format!("201 charge {n}")
         )
     };

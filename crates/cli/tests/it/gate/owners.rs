@@ -33,19 +33,7 @@ fn a_key_that_two_customers_share_is_replayed_only_with_the_same_headers_and_coo
         assert_eq!(send("globex", ""), "409 caller-unsure");
         assert_eq!(send("acme", "X-Request-Id: 2\r\n"), format!("201 charge {run}, again"));
     }
-    assert!(gate.await_log("withheld").contains("`caller`"));
-}
-
-#[test]
-fn a_response_from_an_operator_belongs_to_the_customer_whose_request_ran() {
-    let app = App::start(|_, conn| respond(conn, 500, "", ""));
-    let gate = Gate::with_defaults(&app);
-    let send = |tenant| bill(&gate, "invoice-7", &format!("{FRONT_END}X-Tenant-Id: {tenant}\r\n"));
-    send("acme");
-
-    ok(gate.records(), &["gate", "settle", "complete", "invoice-7", "--body", "paid"]);
-
-    assert_eq!([send("globex"), send("acme")], ["409 caller-unsure", "200 paid, again"]);
+    assert!(gate.await_log("a retry is refused").contains("`caller`"));
 }
 
 #[test]
@@ -70,7 +58,7 @@ fn a_random_key_is_replayed_although_a_cookie_has_changed() {
 }
 
 #[test]
-fn a_random_key_never_runs_again_under_another_host() {
+fn a_key_never_runs_again_under_another_host() {
     let callers = ["", FRONT_END, "Authorization: Basic YWRhOnNlY3JldA==\r\n"];
     for (settings, caller) in callers
         .map(|it| ("", it))
@@ -88,10 +76,59 @@ fn a_random_key_never_runs_again_under_another_host() {
         );
         assert_eq!(send(UUID, "shop.example"), "201 charge 1, again");
 
-        // Two tenants may each have such a key.
         assert_eq!(send("invoice-2027-1001", "acme.example"), "201 charge 2");
-        assert_eq!(send("invoice-2027-1001", "globex.example"), "201 charge 3");
+        assert_eq!(send("invoice-2027-1001", "globex.example"), "409 caller-unsure");
     }
+}
+
+#[test]
+fn hosts_that_are_tenants_share_only_random_keys() {
+    let app = App::charging();
+    let gate = Gate::with(&app, "hosts_are_tenants = true\nrandom_keys = 'n-[a-z]+'");
+    let send = |key, host| bill(&gate, key, &format!("{FRONT_END}X-Forwarded-Host: {host}\r\n"));
+
+    for (key, runs) in [("invoice-1001", 2), (UUID, 3), ("n-qzvk", 4)] {
+        send(key, "acme.example");
+        send(key, "globex.example");
+        assert_eq!(app.runs(), runs, "{key}");
+    }
+}
+
+#[test]
+fn a_host_is_bound_for_as_long_as_the_newest_key_of_any_caller() {
+    let app = App::charging();
+    let gate = Gate::with(&app, "caller = 'header:X-User'");
+    bill(&gate, "invoice-1", "X-User: ann\r\n");
+
+    bill(&gate, "invoice-1", "X-User: bob\r\n");
+
+    let list =
+        crate::common::json(gate.records(), &["call", "idempotency", r#"{"all_scopes": true}"#]);
+    let mut records = list["records"].as_array().unwrap().iter();
+    let mark = records.find(|it| it["scope"].as_str().unwrap().contains("any-host")).unwrap();
+    let retention = mark["retention_ms"].to_string().trim_matches('"').parse::<u64>().unwrap();
+    assert!(retention > 7 * 86_400_000, "{mark}");
+}
+
+#[test]
+fn a_login_runs_once_and_leaves_no_trace_of_its_content() {
+    let app = App::start(|_, conn| respond(conn, 200, "X-Token: hush\r\n", "hush"));
+    let gate = Gate::with_defaults(&app);
+    let log_in = |password: &str| {
+        // These are the Basic credentials `ada:1` and `ada:2`.
+        let basic = if password == "1" { "YWRhOjE=" } else { "YWRhOjI=" };
+        let headers = format!("Authorization: Basic {basic}\r\n");
+        gate.keyed(&format!("/login?{password}"), UUID, &headers, password)
+    };
+
+    assert_eq!(log_in("1").summary(), "200 hush");
+
+    // Another password is no mismatch, so the fingerprint cannot depend on it.
+    let retry = log_in("2");
+    assert_eq!(retry.summary(), "409 result-not-retained");
+    assert!(retry.text().contains("`ignore_key = true`"), "{retry:?}");
+    let found = ok(gate.records(), &["find", UUID, "-o", "json"]);
+    assert!(found.contains("/login") && !found.contains("hush"), "{found}");
 }
 
 #[test]
@@ -114,28 +151,18 @@ fn a_client_follows_a_redirect_to_another_host_with_its_key() {
 fn a_conflict_frees_the_key_only_if_it_shows_that_nothing_was_done() {
     let app = App::start(|request, conn| match request.operation() {
         "POST /later" => respond(conn, 409, "Retry-After: 1\r\n", "busy"),
-        "POST /passed-on" => respond(conn, 409, "", "urn:tenure:idempotency:in-flight"),
-        "POST /repeated" if request.number == 6 => respond(conn, 504, "", ""),
+        "POST /repeated" if request.number == 4 => respond(conn, 504, "", ""),
         _ => respond(conn, 409, "", "taken"),
     });
     let gate = Gate::with(&app, "on_unknown = \"retry\"");
 
-    for (path, runs) in [("/taken", 1), ("/later", 3), ("/passed-on", 5), ("/repeated", 7)] {
+    for (path, runs) in [("/taken", 1), ("/later", 3), ("/repeated", 5)] {
         gate.post(path, UUID, "{}");
         gate.post(path, UUID, "{}");
         assert_eq!(app.runs(), runs, "{path}");
     }
     // After an unknown outcome, a conflict may be about the repeat alone.
     assert_eq!(gate.post("/repeated", UUID, "{}"), "409 taken");
-}
-
-#[test]
-fn a_guest_gets_a_stored_response_only_with_a_random_key() {
-    let app = App::charging();
-    let gate = Gate::with_defaults(&app);
-    let send = || bill(&gate, "renewal-2027-01-05", "");
-
-    assert_eq!([send(), send()], ["201 charge 1", "409 caller-unsure"]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::common::{Server, TENURE, free_address, ok, tenure, wait_for};
 fn a_length_arrives_as_it_was_sent() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         for length in [0, 5, 300_000] {
             for method in ["POST", "PATCH", "PUT"] {
                 let path = format!("{method} /{length}");
@@ -108,7 +108,7 @@ fn upload(client: &mut Connection, path: &str, headers: &str) -> std::io::Result
 fn the_application_sees_the_host_that_the_client_used() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         let forwarded = "X-Forwarded-Proto: https\r\nX-Forwarded-Host: www.shop.test\r\n\
             X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-For: 10.0.0.1\r\n";
         gate.send("POST /form", &format!("Host: www.shop.test:8443\r\n{forwarded}{key}"), "a=1");
@@ -255,7 +255,9 @@ fn targets_arrive_unchanged() {
         "/a|b[1]?q={a}|[b]^`\\'",
         "/%2e%2e/etc",
     ] {
-        for (method, key) in [("GET", ""), ("POST", "Idempotency-Key: 8f14e45f-ceea-467f\r\n")] {
+        for (method, key) in
+            [("GET", ""), ("POST", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n")]
+        {
             let host = format!("Host: h{}.test\r\n", app.runs());
             assert_eq!(
                 gate.send(&format!("{method} {target}"), &format!("{host}{key}"), "").status(),
@@ -276,7 +278,7 @@ fn only_hop_by_hop_headers_are_removed() {
         respond(conn, 200, headers, "")
     });
     let gate = Gate::with(&app, "scope_headers = ['X-Shop']\n");
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         let hop = "Connection: keep-alive, X-Hop, Host, Content-Length, X-Shop, x-user, \
             Authorization\r\nX-Hop: 1\r\nKeep-Alive: 5\r\nProxy-Connection: close\r\nTE: gzip\r\n";
         let kept = "X-Shop: 7\r\nX-User: ann\r\nCookie: a=1\r\nX-Two: b\r\nX-Two: a\r\nX-Empty:\r\n\
@@ -318,7 +320,7 @@ fn header_names_keep_their_case() {
     let names = "Location: /1\r\nX-Request-ID: 7\r\neTag: \"1\"\r\nWWW-Note: a\r\n";
     let app = App::start(move |_, conn| respond(conn, 201, names, "made"));
     let gate = Gate::with_defaults(&app);
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         let got = gate.send("POST /a", &format!("X-API-Version: 1\r\nSOAPAction: a\r\n{key}"), "");
         assert!(names.lines().all(|line| got.head.contains(line)), "{}", got.head);
         let seen = app.last().head;
@@ -327,8 +329,11 @@ fn header_names_keep_their_case() {
             "{seen}"
         );
     }
-    let again =
-        gate.send("POST /a", "SOAPAction: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n", "");
+    let again = gate.send(
+        "POST /a",
+        "SOAPAction: a\r\nIdempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n",
+        "",
+    );
     assert_eq!(again.summary(), "201 made, again");
     for name in ["Location", "eTag", "WWW-Note", "Idempotent-Replayed"] {
         assert!(again.head.contains(&format!("\r\n{name}: ")), "{name}: {}", again.head);
@@ -426,7 +431,7 @@ fn grpc_passes() {
         response.head + &response.trailers
     };
     for is_again in [false, true] {
-        let output = status("8f14e45f-ceea-467f");
+        let output = status("8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60");
         assert!(
             output.contains("grpc-status: 0") && output.contains("idempotent-replayed") == is_again,
             "{output}"
@@ -673,7 +678,7 @@ fn a_client_that_expects_100_continue_gets_it() {
         respond(conn, 200, "", head.text())
     });
     let gate = Gate::with_defaults(&app);
-    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
+    for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n"] {
         let mut client = Connection::to(&gate.address);
         let head = format!(
             "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n{key}\r\n"

@@ -71,9 +71,12 @@ fn a_django_shop_works_behind_the_gate() {
         gate.send("POST /order", &headers, form).summary()
     };
     assert_eq!(order("", "tea"), "201 order 1 of tea");
-    assert_eq!(order("Idempotency-Key: 8f14e45f-ceea-467f\r\n", "milk"), "201 order 2 of milk");
     assert_eq!(
-        order("Idempotency-Key: 8f14e45f-ceea-467f\r\n", "milk"),
+        order("Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n", "milk"),
+        "201 order 2 of milk"
+    );
+    assert_eq!(
+        order("Idempotency-Key: 8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\r\n", "milk"),
         "201 order 2 of milk, again"
     );
 

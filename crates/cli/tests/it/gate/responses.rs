@@ -296,8 +296,10 @@ fn a_response_belongs_to_its_service() {
 #[test]
 fn each_host_and_organisation_has_keys_of_its_own() {
     let app = App::charging();
-    let gate =
-        Gate::with(&app, "[[route]]\nmatch = 'POST /org'\nscope_headers = ['X-Organisation']\n");
+    let gate = Gate::with(
+        &app,
+        "hosts_are_tenants = true\n[[route]]\nmatch = 'POST /org'\nscope_headers = ['X-Organisation']\n",
+    );
     let result = |path: &str, headers: &str| gate.keyed(path, "k", headers, "{}").summary();
     assert_eq!(result("/a", "Host: one.test\r\n"), "201 charge 1");
     assert_eq!(result("/a", "Host: two.test\r\n"), "201 charge 2");
@@ -443,7 +445,7 @@ fn other_credentials_get_neither_a_second_run_nor_the_response() {
         ("?access_token=1".to_owned(), "?access_token=2".to_owned()),
     ];
     for (n, (first, refreshed)) in pairs.iter().enumerate() {
-        let key = format!("8f14e45f-ceea-467f-{n}");
+        let key = format!("8f14e45f-ceea-467f-a8d2-{n:012}");
         let by = |credentials: &str| match credentials.starts_with('?') {
             true => gate.keyed(&format!("/a{credentials}"), &key, "", "{}"),
             false => gate.keyed("/a", &key, credentials, "{}"),
@@ -480,8 +482,12 @@ fn both_records_of_a_request_are_finished() {
     let list =
         crate::common::json(gate.records(), &["call", "idempotency", r#"{"all_scopes": true}"#]);
     let records = list["records"].as_array().unwrap();
-    assert!(records.len() == 5 && records.iter().all(|it| it["state"] == "completed"), "{list}");
-    let shared = records.iter().find(|it| it["key"] == "shared" && it["note"] == "").unwrap();
+    // Each key also has the record of its host, and one record has the settings.
+    assert!(records.len() == 8 && records.iter().all(|it| it["state"] == "completed"), "{list}");
+    let shared = records
+        .iter()
+        .find(|it| it["key"] == "shared" && it["scope"].as_str().unwrap().contains("content"))
+        .unwrap();
     assert_ne!(shared["retention_ms"], "86400000", "Bob's request has extended it");
 }
 
@@ -510,13 +516,46 @@ fn a_lost_record_is_not_reported_as_a_mismatch() {
 
 /// After the login, the retry comes with a new session.
 #[test]
-fn a_redirect_to_the_login_does_not_count_as_a_run() {
+fn a_route_can_name_the_responses_that_free_a_key() {
+    let app = App::start(|request, conn| {
+        let (status, target) =
+            request.text().split_once(' ').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();
+        respond(conn, status.parse().unwrap(), &format!("Location: {target}\r\n"), "")
+    });
+    let gate = Gate::with(&app, "frees_key = [422, '/login', 'https://id.test/authorize']");
+
+    for (n, (response, is_freed)) in [
+        ("422 /", true),
+        ("302 /login?next=/a", true),
+        ("303 https://shop.test/login", true),
+        ("307 https://id.test/authorize?state=7", true),
+        ("400 /login", false),
+        ("302 /login/gifts", false),
+        ("302 https://bank.test/login", false),
+        ("302 //bank.test/login", false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let runs = app.runs();
+        for _ in 0..2 {
+            gate.keyed("/a", &format!("k{n}"), "Host: shop.test\r\n", response);
+        }
+        assert_eq!(app.runs() - runs, 1 + usize::from(is_freed), "{response}");
+    }
+    assert!(gate.await_log("is replayed").contains("`frees_key`"));
+}
+
+#[test]
+fn a_redirect_to_the_login_that_frees_its_key_does_not_count_as_a_run() {
     let app = App::start(|request, conn| match &*request.header("cookie") {
         "sessionid=new" => charge(request, conn),
         _ => respond(conn, 302, "Location: /login?next=/a\r\n", "log in"),
     });
-    let gate = Gate::with_defaults(&app);
-    for (key, before) in [("8f14e45f-ceea-467f", ""), ("k2", "Cookie: sessionid=old\r\n")] {
+    let gate = Gate::with(&app, "frees_key = ['/login']");
+    for (key, before) in
+        [("8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60", ""), ("k2", "Cookie: sessionid=old\r\n")]
+    {
         assert_eq!(gate.keyed("/a", key, before, "{}").summary(), "302 log in");
         let result = gate.keyed("/a", key, "Cookie: sessionid=new\r\n", "{}").summary();
         assert!(result.starts_with("201 charge"), "{result}");
@@ -536,7 +575,7 @@ fn a_redirect_after_an_order_counts_as_a_run() {
     let gate = Gate::with_defaults(&app);
     for (n, target) in targets.iter().enumerate() {
         let result = |headers: &str| {
-            gate.keyed(&format!("/{n}"), &format!("8f14e45f-ceea-467f-{n}"), headers, "{}")
+            gate.keyed(&format!("/{n}"), &format!("8f14e45f-ceea-467f-a8d2-{n:012}"), headers, "{}")
                 .summary()
         };
         assert_eq!(result(""), "303 done");

@@ -22,7 +22,7 @@ fn a_form_with_a_file_is_sent_again() {
             .args([
                 "-sS",
                 "-H",
-                &format!("Idempotency-Key: {key}-8f14e45f-ceea-467f"),
+                &format!("Idempotency-Key: {key}-retry-8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60"),
                 "-F",
                 &format!("title={title}"),
             ])
@@ -188,7 +188,7 @@ fn a_form_may_be_corrected_after_a_repeat() {
     });
     let gate = Gate::with_defaults(&app);
     for (key, caller) in [
-        ("8f14e45f-ceea-467f", ""),
+        ("8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60", ""),
         ("b", "Cookie: sessionid=1\r\n"),
         ("c", "Authorization: Bearer 1\r\n"),
     ] {
@@ -234,7 +234,7 @@ fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
         if is_new { charge(request, conn) } else { respond(conn, status, "", "too old") }
     });
-    let gate = Gate::with_defaults(&app);
+    let gate = Gate::with(&app, "frees_key = [400, 422]");
     let kind = "Content-Type: application/x-www-form-urlencoded\r\n";
     let pages = [
         ("/422", "", "cents=1&authenticity_token=TOKEN"),
@@ -323,7 +323,7 @@ fn a_thousand_headers_do_not_make_the_outcome_unknown() {
 /// A deployment leaves many unknown outcomes, and one command settles them.
 #[test]
 fn one_command_settles_what_a_deploy_left() {
-    let app = App::start(|request, conn| match &*request.header("x-deploy") {
+    let app = App::start(|request, conn| match &*request.header("x-attempt") {
         "" => charge(request, conn),
         _ => respond(conn, 503, "", "we are being deployed"),
     });
@@ -331,12 +331,12 @@ fn one_command_settles_what_a_deploy_left() {
     let keys = if is_whole_proof() { 500 } else { 150 };
     concurrently(16, |thread| {
         for n in (thread..keys).step_by(16) {
-            let refused = gate.keyed("/charge/eu", &format!("k{n}"), "X-Deploy: 1\r\n", "{}");
+            let refused = gate.keyed("/charge/eu", &format!("k{n}"), "X-Attempt: 1\r\n", "{}");
             assert_eq!(refused.status(), 503);
         }
     });
     // These requests are not settled, because the route or the status differs.
-    assert_eq!(gate.keyed("/refund", "r", "X-Deploy: 1\r\n", "{}").status(), 503);
+    assert_eq!(gate.keyed("/refund", "r", "X-Attempt: 1\r\n", "{}").status(), 503);
     assert_eq!(gate.post("/charge/eu", "k0", "{}"), "409 needs-reconcile");
     let settle = [
         "gate",
@@ -566,7 +566,7 @@ fn the_key_of_a_guest_must_be_random_wherever_it_is() {
     );
     assert_eq!(app.runs(), 0);
     assert_eq!([json("/hook", "17"), json("/hook", "17")], ["201 charge 1", "201 charge 1, again"]);
-    let key = "8f14e45f-ceea-467f";
+    let key = "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60";
     // The two form requests reuse the idempotency key of the JSON request with different content,
     // so they get 422.
     assert_eq!(everywhere(key), ["201 charge 2", "422 mismatch", "422 mismatch", "201 charge 3"]);
@@ -633,14 +633,14 @@ fn a_key_is_the_same_however_it_is_sent() {
     let first = send_request(
         &gate.address,
         "POST /a?b=c",
-        "Host: shop.test\r\nIdempotency-Key: \"8f14e45f-ceea-467f\"\r\n",
+        "Host: shop.test\r\nIdempotency-Key: \"8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60\"\r\n",
         "x=1",
     );
     assert_eq!(first.summary(), "201 charge 1");
     let again = send_http2_request(
         &gate.address,
         "POST /a?b=c",
-        &[("idempotency-key", "8f14e45f-ceea-467f")],
+        &[("idempotency-key", "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60")],
         b"x=1",
     );
     assert_eq!(again.summary(), "201 charge 1, again");

@@ -74,6 +74,9 @@ fn a_route_can_keep_less() {
         store = 'status'
         [[route]]
         match = 'POST /plain'
+        ignore_key = true
+        [[route]]
+        match = 'POST /login'
         ignore_key = true";
     let gate = Gate::with(&app, settings);
     assert_eq!(gate.post("/keys", "k", "{}"), "201 SECRET-1");
@@ -190,7 +193,7 @@ fn a_route_can_run_again_after_an_unknown_outcome() {
 /// A hook, which is a program that the operator supplies, decides a request's unknown outcome.
 #[test]
 fn a_hook_settles_unknown_outcomes() {
-    let app = App::start(|request, conn| match &*request.header("x-fails") {
+    let app = App::start(|request, conn| match &*request.header("x-attempt") {
         "" => charge(request, conn),
         _ => respond(conn, 500, "", "sorry"),
     });
@@ -211,7 +214,7 @@ fn a_hook_settles_unknown_outcomes() {
     for (n, (key, runs_again)) in
         [("release-1", true), ("complete-1", false), ("ask-1", false)].iter().enumerate()
     {
-        assert_eq!(gate.keyed("/a", key, "X-Fails: 1\r\n", "{}").summary(), "500 sorry");
+        assert_eq!(gate.keyed("/a", key, "X-Attempt: 1\r\n", "{}").summary(), "500 sorry");
         let before = app.runs();
         let result = gate.post("/a", key, "{}");
         assert_eq!(app.runs() - before, usize::from(*runs_again), "{key}: {result}");
@@ -232,7 +235,7 @@ fn a_hook_settles_unknown_outcomes() {
     }
     // A hook that does not respond decides nothing.
     drop(hook);
-    assert_eq!(gate.keyed("/a", "release-2", "X-Fails: 1\r\n", "{}").summary(), "500 sorry");
+    assert_eq!(gate.keyed("/a", "release-2", "X-Attempt: 1\r\n", "{}").summary(), "500 sorry");
     let retry = gate.keyed("/a", "release-2", "", "{}");
     assert_eq!(
         (&*retry.summary(), &*retry.header("idempotency-retry")),

@@ -51,18 +51,26 @@ impl Failure {
         if is_marked { Self::Retryable(error) } else { Self::Unknown(error) }
     }
 
-    /// Declares that nothing was done if the error or one of its sources shows that no connection
-    /// was made, that reqwest or ureq got status 429, or that an SMTP server refused lettre's mail.
-    /// Any other error is an unknown outcome.
+    /// Declares that nothing was done if the error itself shows that no connection was made: an
+    /// `io::Error` of the system, or an error of `hyper_util`'s client. Any other error is an
+    /// unknown outcome, because its library may have repeated or redirected the request. If you
+    /// know that it has not, use [`Failure::retryable`].
     ///
     /// Put it on the one call that has the effect:
     /// `charge().await.map_err(Failure::retryable_if_refused)?`. The refusal of a later call says
     /// nothing about the charge.
     pub fn retryable_if_refused(error: impl Into<BoxError>) -> Self {
         let error = error.into();
-        // Nested work only knows that its own effect did not happen.
-        let is_nested = chain(&*error).any(|source| source.is::<RunError>());
-        if !is_nested && did_nothing(&*error) { Self::Retryable(error) } else { Self::of(error) }
+        let verdict = did_nothing(&*error);
+        let failure = if verdict == Some(true) { Self::Retryable(error) } else { Self::of(error) };
+
+        if verdict.is_none() && matches!(failure, Self::Unknown(_)) {
+            tracing::warn!(
+                "`retryable_if_refused` does not know this type of error, so the outcome is \
+                 unknown. If you know that nothing was done, return `Failure::retryable`"
+            );
+        }
+        failure
     }
 
     /// Declares that the work has done nothing. A [`RetryableError`] can also delay the job.

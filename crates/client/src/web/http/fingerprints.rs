@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use percent_encoding::percent_decode;
 use sha2::{Digest, Sha256};
@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use super::ALGORITHM;
 use super::keys::escape;
 use crate::once::idempotent::Fingerprint;
-use crate::web::content::{FORGERY_TOKENS, add, add_content, form_decoded, parameter, parts_of};
+use crate::web::content::{add, add_content, form_decoded, parameter, parts_of};
 
 /// The fingerprint of a request: its method, path, query and media type, the given headers, and the
 /// content of the body. `without` lists fields of a JSON document or a form to ignore, as JSON
@@ -44,17 +44,6 @@ pub fn fingerprint(
     add_content(&mut all, media, &kind, body, without);
 
     Fingerprint { algorithm: ALGORITHM.to_owned(), digest: all.finalize().to_vec() }
-}
-
-/// Whether a request has a CSRF token, in its form or in a header.
-#[must_use]
-pub fn has_forgery_token(headers: &HeaderMap, body: &[u8]) -> bool {
-    let words = ["csrf", "xsrf", "requestverificationtoken"];
-    let media = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let may_be_form = !media.starts_with("application/json");
-    headers.keys().any(|name| words.iter().any(|word| name.as_str().contains(word)))
-        || (may_be_form
-            && FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some()))
 }
 
 /// Decodes `%XX`. If the result is not UTF-8, returns the text unchanged.

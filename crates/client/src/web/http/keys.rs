@@ -41,7 +41,10 @@ pub enum KeyError {
     )]
     Placeholder,
     /// See [`check_guest_key`].
-    #[error("without a login, a key needs at least 16 random characters: use a UUID")]
+    #[error(
+        "without a login, a key needs at least 16 random characters: use a UUID. For a route that \
+         needs no protection, such as a login, the service can set `ignore_key`"
+    )]
     Guessable,
 }
 

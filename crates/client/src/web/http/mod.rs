@@ -10,8 +10,8 @@
 //!
 //! A key belongs to a service, a caller, a method and a path ([`scope`]). So two services that use
 //! the same Tenure never get each other's responses, and a service can pass the key of its caller
-//! on to the next service. With a key that is not random, a retry must also have the [`Claim`] to a
-//! stored response.
+//! on to the next service. With a key that is not random, a retry must also have the first
+//! request's [`Claim`].
 //!
 //! # Which requests are equal
 //!
@@ -41,18 +41,17 @@ use http::{Response, StatusCode};
 
 use crate::once::idempotent::Replay;
 
-pub use self::fingerprints::{fingerprint, form_field, has_forgery_token, percent_decoded};
+pub use self::fingerprints::{fingerprint, form_field, percent_decoded};
 pub use self::keys::{
     KeyError, check_guest_key, check_key, is_guest, is_placeholder, key_in, scope,
 };
 pub use self::rejections::{Rejection, Retry};
-pub(crate) use self::statuses::is_login_page;
 pub use self::statuses::{
-    StatusPolicy, Verdict, call_status, is_login, keep_errors, leads_to_login, standard,
-    success_only, take_outcome_header,
+    StatusPolicy, Verdict, call_status, keep_errors, standard, success_only, take_outcome_header,
 };
 
-pub use crate::web::owner::{Claim, OWNER, event_address, host_name, host_owner, is_random};
+pub use crate::web::hints::Hints;
+pub use crate::web::owner::{Claim, OPERATIONS, OWNER, event_address, host_name, is_random};
 pub use crate::web::verdict::RequestFacts;
 
 /// The header with the key.
@@ -259,11 +258,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn logins_and_defaults_are_those_of_all_languages() {
+    fn the_defaults_are_those_of_all_languages() {
         let shared = shared();
-        for example in list(&shared["logins"]) {
-            assert_eq!(is_login(example["path"].as_str().unwrap()), example["login"], "{example}");
-        }
         let defaults = serde_json::json!({
             "max_body_bytes": MAX_BODY,
             "wait_ms": WAIT.as_millis(),

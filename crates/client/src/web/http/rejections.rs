@@ -95,9 +95,19 @@ impl Rejection {
     pub fn missing(name: &str) -> Self {
         let reason = format!(
             "this request needs an idempotency key in `{name}`: a new random one, and the same for \
-             each retry"
+             each retry. For a route that needs no protection, such as a login, the service can \
+             set `ignore_key`"
         );
         Self::new(StatusCode::BAD_REQUEST, "key-missing", Retry::NewKey, reason)
+    }
+
+    /// The key belongs to another request.
+    #[must_use]
+    pub fn mismatch() -> Self {
+        let reason = "the key was first used for another request. Use a new key for a new request. \
+            If this is a retry, something in it has changed: with a new key, the work may be done \
+            twice";
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, reason)
     }
 
     /// The first request with the key is still running.
@@ -130,12 +140,7 @@ impl Rejection {
     pub fn of(error: &Error) -> Self {
         let refuse = |status, kind, retry, reason: &str| Self::new(status, kind, retry, reason);
         match error.code() {
-            Some(Code::Mismatch) => {
-                let reason = "the key was first used for another request. Use a new key for a new \
-                    request. If this is a retry, something in it has changed: with a new key, the \
-                    work may be done twice";
-                refuse(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, reason)
-            }
+            Some(Code::Mismatch) => Self::mismatch(),
             Some(Code::InFlight) => {
                 let reason = "an earlier request with this key may still be under way: retry later";
                 let refusal = refuse(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason);
@@ -190,11 +195,15 @@ impl Rejection {
     pub fn into_response<B: From<Bytes>>(self) -> Response<B> {
         // A kind such as `guard:fenced` names its own family of problem types.
         let family = if self.kind.contains(':') { "urn:tenure:" } else { PROBLEM_TYPES };
+        let error_type =
+            if self.status.is_server_error() { "api_error" } else { "idempotency_error" };
         let mut problem = serde_json::json!({
             "type": format!("{family}{}", self.kind),
             "title": self.status.canonical_reason().unwrap_or_default(),
             "status": self.status.as_u16(),
             "detail": self.reason,
+            // Stripe's SDK for Node takes a response without this member for a success.
+            "error": { "type": error_type, "code": self.kind, "message": self.reason },
         });
         for (name, value) in self.facts {
             problem[name] = value;

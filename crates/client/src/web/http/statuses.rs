@@ -1,30 +1,9 @@
 //! What the status of a response means for its key.
 
 use http::StatusCode;
-use http::header::{HeaderMap, LOCATION};
+use http::header::HeaderMap;
 
 use super::IDEMPOTENCY_OUTCOME;
-
-/// A path is treated as a login endpoint if its last segment is one of these words.
-const LOGINS: [&str; 8] =
-    ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in"];
-/// `authenticate` is a login only below these segments and versions, unlike that of a payment.
-const LOGIN_PARENTS: [&str; 9] =
-    ["", "api", "auth", "user", "users", "account", "accounts", "session", "sessions"];
-/// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
-/// that continue a card payment.
-const LOGIN_WORDS: [&str; 10] = [
-    "login",
-    "log_in",
-    "log-in",
-    "wp-login",
-    "signin",
-    "sign_in",
-    "sign-in",
-    "oauth",
-    "oauth2",
-    "openid-connect",
-];
 
 /// What a response means for its idempotency key: store the response, free the key, or record an
 /// unknown outcome.
@@ -46,8 +25,8 @@ pub type StatusPolicy = fn(StatusCode) -> Verdict;
 /// because nothing was done and a retry may succeed: 401, 403, 407, 412, 419 (Laravel: the CSRF
 /// token has expired), 421, 423, 425, 428 and 429. After 408 and 5xx, the outcome is unknown.
 ///
-/// Under any policy, a 409 with `Retry-After` frees the key. So does a 307 or 308 that leads to a
-/// login, or that changes only the scheme or the host.
+/// Under any policy, a 409 with `Retry-After` frees the key. So does a 307 or 308 that changes
+/// only the scheme or the host.
 #[must_use]
 pub fn standard(status: StatusCode) -> Verdict {
     match status.as_u16() {
@@ -97,37 +76,6 @@ pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
     Some(status)
-}
-
-/// True if requests to this path are logins.
-#[must_use]
-pub fn is_login(path: &str) -> bool {
-    let path = path.trim_end_matches('/').to_ascii_lowercase();
-    let (before, last) = path.rsplit_once('/').unwrap_or_default();
-    let name = last.split('.').next().unwrap_or_default();
-    let gives_tokens =
-        ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
-    let is_version =
-        |segment: &str| segment.strip_prefix('v').is_some_and(|n| n.parse::<u32>().is_ok());
-    let is_about_users =
-        || before.split('/').all(|it| LOGIN_PARENTS.contains(&it) || is_version(it));
-    LOGINS.contains(&name)
-        || (name == "token" && gives_tokens)
-        || (name == "authenticate" && is_about_users())
-}
-
-/// True if a response redirects to a login page, which means that nothing was done.
-#[must_use]
-pub fn leads_to_login(response: &http::response::Parts) -> bool {
-    let target = response.headers.get(LOCATION).filter(|_| response.status.is_redirection());
-    target.and_then(|target| target.to_str().ok()).is_some_and(is_login_page)
-}
-
-pub(crate) fn is_login_page(location: &str) -> bool {
-    let target = location.to_ascii_lowercase();
-    let path = target.split('?').next().unwrap_or_default();
-    path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))
-        .any(|word| LOGIN_WORDS.contains(&word))
 }
 
 /// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns its verdict.

@@ -28,8 +28,8 @@ use crate::once::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, Store
 use crate::transport::client::retry_until_response;
 use crate::transport::error::Problem;
 use crate::web::http::{
-    Claim, RequestFacts, StatusPolicy, Verdict, call_status, leads_to_login, stored_headers,
-    stored_trailers, take_outcome_header,
+    Claim, RequestFacts, StatusPolicy, Verdict, call_status, stored_headers, stored_trailers,
+    take_outcome_header,
 };
 
 /// The longest time that an HTTP client is kept waiting while its response is stored.
@@ -138,7 +138,7 @@ impl Recorder {
         let (mut parts, body) = response.into_parts();
         let stated = take_outcome_header(&mut parts.headers);
         let status = call_status(&parts.headers).unwrap_or(parts.status);
-        let has_ended = self.end_unless_stored(stated, status, &parts.headers, b"").await;
+        let has_ended = self.end_unless_stored(stated, status, &parts.headers).await;
         if has_ended {
             return (Response::from_parts(parts, body), None);
         }
@@ -146,9 +146,8 @@ impl Recorder {
         let mut head = StoredResult {
             status: u32::from(parts.status.as_u16()),
             headers: stored_headers(&parts.headers, &self.not_stored_headers),
-            // After a client error or a redirect to the login page, a corrected or authenticated
-            // request may reuse the idempotency key.
-            replaceable: status.is_client_error() || leads_to_login(&parts),
+            // After a client error, a corrected request may reuse the idempotency key.
+            replaceable: status.is_client_error(),
             ..StoredResult::default()
         };
         self.claim.mark(&mut head);
@@ -216,7 +215,7 @@ impl Recorder {
         // A gRPC call has its status in the trailers. The headers have had their say.
         let status = call_status(&content.trailers).unwrap_or(status);
         let StoredResult { body, not_retained, .. } = content.sink.finish();
-        if self.end_unless_stored(stated, status, &HeaderMap::new(), &body).await {
+        if self.end_unless_stored(stated, status, &HeaderMap::new()).await {
             return Ok(content.last);
         }
         head.headers.extend(stored_trailers(&content.trailers));
@@ -233,11 +232,8 @@ impl Recorder {
         stated: Option<Verdict>,
         status: StatusCode,
         headers: &HeaderMap,
-        body: &[u8],
     ) -> bool {
-        match stated
-            .unwrap_or_else(|| self.request.verdict(self.status_policy, status, headers, body))
-        {
+        match stated.unwrap_or_else(|| self.request.verdict(self.status_policy, status, headers)) {
             Verdict::Store => return false,
             Verdict::Ambiguous => self.unknown(&format!("status {}", status.as_u16())).await,
             // If the service released the key with a header, it may have done part of the work. If
