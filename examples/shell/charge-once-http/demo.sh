@@ -20,22 +20,23 @@ cat charges.log
 #> charged 4242
 
 # Kill the service during a charge. The gate cannot know the outcome, so it forwards no retry.
+key=6c84fb90-77aa-41d2-9a3e-5d0f7b2c8e14
 touch hang
-sh buy.sh 6c84fb90-77aa-41d2 1881 > /dev/null & buy=$!
+sh buy.sh $key 1881 > /dev/null & buy=$!
 until grep -qs 1881 charges.log; do sleep 0.1; done; kill -9 $shop
 wait $shop; wait $buy; rm hang
 python3 shop.py 2> shop.out & shop=$!
-sh buy.sh 6c84fb90-77aa-41d2 1881
+sh buy.sh $key 1881
 #> ...urn:tenure:idempotency:needs-reconcile...
 
 # The card was charged, so set the response for the retries.
 tenure gate list
-tenure gate settle complete 6c84fb90-77aa-41d2 --status 201 \
+tenure gate settle complete $key --status 201 \
   --body '{"charged": "1881"}'
-sh buy.sh 6c84fb90-77aa-41d2 1881
+sh buy.sh $key 1881
 cat charges.log
 kill $shop $gate
-#> 6c84fb90-77aa-41d2 ...
+#> 6c84fb90-77aa-41d2-9a3e-5d0f7b2c8e14 ...
 #> settled 1 of 1
 #> {"charged": "1881"}
 #> charged 4242

@@ -249,7 +249,8 @@ class Cell(contextlib.ExitStack):
         if self.recipe.queue:
             command = f"tenure queue put {self.recipe.queue} {payload} --key order-1"
         if self.recipe.path:
-            headers = "-H User:ann -H X-User:ann -H Idempotency-Key:8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60 -H Content-Type:application/json"
+            key = "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60"
+            headers = f"-H User:ann -H X-User:ann -H Idempotency-Key:{key} -H Content-Type:application/json"
             command = f"curl -sS --fail-with-body {headers} -d {payload} 127.0.0.1:$PORT/{self.recipe.path}"
         self.requests.append(self.spawn(command))
         return self.requests[-1]

@@ -96,6 +96,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             max: line.optional("max"),
             after: text("after"),
             before: line.number("before"),
+            force: line.number("force") > 0,
             ..Default::default()
         }
         .into(),
