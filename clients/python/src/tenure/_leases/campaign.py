@@ -60,6 +60,7 @@ from .._transport.flows import (
     has_run,
 )
 from .._transport.retries import PAUSE_MIN, RESEND_MAX, THIS_CALL
+from .._transport.variables import uninherited_variable
 from .django_db import refuse_transaction
 from .locks import (
     LOSS_POLL,
@@ -101,7 +102,7 @@ _OUTAGE_MESSAGE = "the work of `%s` has failed in an outage, so only its term en
 fail_test: Callable[[str], object] | None = None
 # The terms whose work encloses the calling code.
 _terms: contextvars.ContextVar[tuple[TermBase, ...]]
-_terms = contextvars.ContextVar("tenure.terms", default=())
+_terms = uninherited_variable("tenure.terms", ())
 # How often `stop_all` has been called.
 _stop_count = 0
 

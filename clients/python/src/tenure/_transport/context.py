@@ -9,8 +9,8 @@ the `CallContext`, and each call asks it:
 - Which job is its parent, and which locks guard or fence it?
 - Does its refusal end the job's attempt?
 
-The context is in a context variable. Tasks and `asyncio.to_thread` inherit it, but a thread that
-the program starts by itself usually does not.
+The context is in a context variable. Tasks and `asyncio.to_thread` inherit it, but a thread has it
+only if the program passes it on: see `variables.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import math
 import re
 import weakref
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -29,6 +28,7 @@ from typing import (
 
 from .clock import now
 from .errors import AttemptEnded, RefusedError
+from .variables import uninherited_variable
 
 if TYPE_CHECKING:
     from .core import Core
@@ -144,8 +144,7 @@ class CallContext(NamedTuple):
         return [check for guard in guards if (check := guard.loss_check())]
 
 
-_EMPTY = CallContext()
-_current: ContextVar[CallContext] = ContextVar("tenure.context", default=_EMPTY)
+_current = uninherited_variable("tenure.context", CallContext())
 current_context = _current.get
 
 
