@@ -276,6 +276,9 @@ class Django(Adapter):
 
         if not isinstance(self._plain.resolver_match, ResolverMatch):
             return None
+
+        # With lazy imports, the view may have been decorated before Django was loaded.
+        install()
         exchange = DjangoExchange()
         self._plain.close = RequestCloser(self._plain.close, exchange)
         return exchange
