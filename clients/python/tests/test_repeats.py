@@ -80,3 +80,9 @@ def test_a_wait_may_follow_a_step_that_was_settled(client: tenure.Client, name: 
         return "slept"
 
     assert outcome(client, name, handle, attempts=2) == "slept"
+
+
+def test_an_operation_in_a_frozendict_counts_too() -> None:
+    operation: Any = frozendict(job_enqueue=frozendict(jobs=[{}]))
+
+    assert verdicts("/v1/txn:run", {"then": [operation]}) == ["repeats"]

@@ -326,6 +326,13 @@ def test_tuples_and_ordered_dicts_are_stored(client: tenure.Client, name: str) -
     assert outcome(client, name, handle) == "[1, {'b': [2], 'a': 3}]"
 
 
+def test_a_frozendict_is_stored_like_a_dict(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> str:
+        return repr(job.step("a", lambda step: frozendict(b=[frozendict(c=1)])))
+
+    assert outcome(client, name, handle) == "{'b': [{'c': 1}]}"
+
+
 def test_only_values_that_keep_their_types_are_stored(client: tenure.Client, name: str) -> None:
     cycle: list[object] = []
     cycle.append(cycle)

@@ -51,22 +51,22 @@ def _in_transaction(body: Json, job: ParentJob) -> Json:
     for field, value in body.items():
         if field in _LISTS and isinstance(value, (list, tuple)):
             copy[field] = [_in_operation(operation, job) for operation in value]
-        elif field == "record" and isinstance(value, dict):
-            copy[field] = _in_call(call_of(field), value, job)
+        elif field == "record" and isinstance(value, (dict, frozendict)):
+            copy[field] = _in_call(call_of(field), dict(value), job)
     return copy
 
 
 def _in_operation(operation: Any, job: ParentJob) -> Any:
     """Leaves it to the server to refuse an operation of the wrong shape."""
-    if not isinstance(operation, dict):
+    if not isinstance(operation, (dict, frozendict)):
         return operation
 
     copy = dict(operation)
     for name, body in operation.items():
-        if not isinstance(body, dict):
+        if not isinstance(body, (dict, frozendict)):
             continue
         if name in ("txn", "once"):
-            copy[name] = _in_transaction(body, job)
+            copy[name] = _in_transaction(dict(body), job)
         else:
-            copy[name] = _in_call(call_of(name), body, job)
+            copy[name] = _in_call(call_of(name), dict(body), job)
     return copy

@@ -36,8 +36,9 @@ def encode(value: object) -> tuple[Json, str | None]:
 
 
 def encode_exactly(value: object) -> tuple[Json, str | None]:
-    """Like `encode`, but only for a value that comes back with the same types. A plain tuple and
-    an `OrderedDict` also pass, because a list and a dict are read in the same way."""
+    """Like `encode`, but only for a value that comes back with the same types. A plain tuple, a
+    `frozendict` and an `OrderedDict` also pass, because a list and a dict are read in the same way.
+    """
     try:
         if type(value) is not bytes:
             _check_types(value)
@@ -51,7 +52,7 @@ def encode_exactly(value: object) -> tuple[Json, str | None]:
 
 
 def _check_types(value: object) -> None:
-    if type(value) is dict or type(value) is OrderedDict:
+    if type(value) is dict or type(value) is frozendict or type(value) is OrderedDict:
         if any(type(key) is not str for key in value):
             raise TypeError("JSON cannot hold a dict whose keys are not text")
         _check_types(list(value.values()))

@@ -135,7 +135,7 @@ def with_current_context(txn: Json) -> Json:
 def _inject_all(part: Any) -> Any:
     if isinstance(part, list):
         return [_inject_all(item) for item in part]
-    if not isinstance(part, dict):
+    if not isinstance(part, (dict, frozendict)):
         return part
     if isinstance(part.get("jobs"), list):
         return {**part, "jobs": [_inject(job) for job in part["jobs"]]}
