@@ -12,6 +12,8 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"encoding/xml"
 	"errors"
 	"fmt"
@@ -140,7 +142,8 @@ func nothingWasDone(err error) bool {
 
 // transportErrors stand for the types that mean a failed connection or an unreadable response.
 var transportErrors = []error{new(url.Error), new(net.OpError), new(net.DNSError),
-	new(json.SyntaxError), new(json.UnmarshalTypeError), new(xml.SyntaxError), textproto.ProtocolError("")}
+	new(json.SyntaxError), new(json.UnmarshalTypeError), new(jsontext.SyntacticError), new(jsonv2.SemanticError),
+	new(xml.SyntaxError), textproto.ProtocolError("")}
 
 // lostResponse matches errors that have no public type, or whose type was lost by a %v.
 var lostResponse = regexp.MustCompile(strings.Join([]string{
@@ -148,7 +151,7 @@ var lostResponse = regexp.MustCompile(strings.Join([]string{
 	`connection (refused|aborted|timed out)|no such host|network is unreachable|no route to host`,
 	`closed network connection|bad connection|Client\.Timeout|net/http: |http2: |stream error: |tls: `,
 	`(?i:request timed out|gateway time-?out|bad gateway|service unavailable|internal server error)`,
-	`unexpected end of JSON|looking for beginning of value`,
+	`unexpected end of JSON|looking for beginning of value|jsontext: |json: (cannot|unable to) unmarshal`,
 	`rpc error: code = (Canceled|Unknown|DeadlineExceeded|ResourceExhausted|Aborted|Internal|Unavailable|DataLoss)`,
 	`Couldn't deserialize JSON|"status":(5\d\d|408|429)\b|idempotency_(key_in_use|error)`, // stripe-go
 }, "|"))

@@ -1,6 +1,9 @@
 package tenure
 
 import (
+	jsonv2 "encoding/json/v2"
+	"errors"
+	"fmt"
 	stdlog "log"
 	"log/slog"
 	"net"
@@ -101,5 +104,17 @@ func TestARewordedErrorOfGRPCIsJudgedByItsCode(t *testing.T) {
 
 	if lost == "" || declined != "" {
 		t.Fatalf("the doubts are %q and %q", lost, declined)
+	}
+}
+
+func TestAResponseThatJSONV2CannotReadIsNoDecline(t *testing.T) {
+	for _, response := range []string{"<html>OK</html>", `{"ID": 7}`} {
+		err := jsonv2.Unmarshal([]byte(response), new(struct{ ID string }))
+
+		for _, wrapped := range []error{fmt.Errorf("declined: %w", err), errors.New("declined: " + err.Error())} {
+			if doubtAbout(wrapped) == "" {
+				t.Errorf("%#v raises no doubt", wrapped)
+			}
+		}
 	}
 }

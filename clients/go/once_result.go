@@ -5,6 +5,7 @@ package tenure
 import (
 	"bytes"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"math"
@@ -134,16 +135,18 @@ func encodesTo(decoded any, original []byte) bool {
 
 // hasOnlyUnexportedFields reports whether JSON would reduce a value with content to {}.
 func hasOnlyUnexportedFields(value reflect.Value) bool {
-	value = reflect.Indirect(value)
-	if value.Kind() != reflect.Struct || value.IsZero() {
+	content := reflect.Indirect(value)
+	if content.Kind() != reflect.Struct || content.IsZero() ||
+		slices.ContainsFunc(reflect.VisibleFields(content.Type()), reflect.StructField.IsExported) {
 		return false
 	}
 
-	pointer := reflect.PointerTo(value.Type())
-	_, isJSON := pointer.MethodByName("MarshalJSON")
-	_, isText := pointer.MethodByName("MarshalText")
-	return !isJSON && !isText &&
-		!slices.ContainsFunc(reflect.VisibleFields(value.Type()), reflect.StructField.IsExported)
+	switch value.Interface().(type) {
+	case json.Marshaler, jsonv2.MarshalerTo: // its {} is deliberate, as for an empty set
+		return false
+	}
+	encoded, _ := json.Marshal(value.Interface())
+	return string(encoded) == "{}"
 }
 
 // decodeResult reads a stored result. If T cannot hold text, the result is parsed as JSON, so that

@@ -298,3 +298,15 @@ func TestAnInitialValueThatContainsItselfIsRefused(t *testing.T) {
 
 	wants(t, err, ErrInvalid)
 }
+
+func TestATypeWithUnmarshalJSONFromDecodesItself(t *testing.T) {
+	type fees struct{ Fixed *amount }
+	initial := fees{&amount{30}}
+
+	value, unknownFields, err := decodeSettings(`{"fixed": {"cents": 35}}`, initial)
+
+	check(t, err)
+	if value.Fixed.cents != 35 || initial.Fixed.cents != 30 || len(unknownFields) > 0 {
+		t.Fatal(value.Fixed, initial.Fixed, unknownFields)
+	}
+}
