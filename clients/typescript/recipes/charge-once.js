@@ -27,7 +27,7 @@ const server = express()
     response.status(201).json({ receipt });
   })
   .listen(process.env.PORT ?? 8000);
-process.once("SIGTERM", () => {
+process.on("SIGTERM", () => {
   server.maxRequestsPerSocket = 1; // or a busy keep-alive connection would never end
   server.close();
 });

@@ -19,4 +19,4 @@ const limit = await new Client().settings("app/limits", {
 });
 
 const server = createServer((_, response) => response.end(`rate ${limit.value}\n`)).listen(process.env.PORT ?? 8000);
-process.once("SIGTERM", () => server.close());
+process.on("SIGTERM", () => server.close());

@@ -13,7 +13,7 @@ const server = createServer((_, response) => response.end("42.00"));
 await once(server.listen(port), "listening");
 const registration = await new Client().registry().register("prices", "127.0.0.1", port);
 
-process.once("SIGTERM", async () => {
+process.on("SIGTERM", async () => {
   await registration.deregister().catch(console.error);
   await sleep(5000); // Callers need a moment to notice.
   server.close();

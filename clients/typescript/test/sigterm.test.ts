@@ -83,3 +83,48 @@ for (const when of ["before", "after"]) {
     assert.equal(await program.ended, 0, program.out);
   });
 }
+
+const EXIT_HOOKS = {
+  3: `(await import("signal-exit3")).default(() => console.log("cleans up"));`,
+  4: `(await import("signal-exit")).onExit(() => console.log("cleans up"));`,
+};
+
+for (const versions of [[3], [4], [3, 4]] as const) {
+  test(`a worker finishes its job although signal-exit ${versions.join(" and ")} listens`, async () => {
+    const queue = `hooked-${versions.join("-")}`;
+    const code = `
+      ${versions.map((version) => EXIT_HOOKS[version]).join("")}
+      void client.worker("idle", hold).then(() => console.log("stops"));
+      await client.worker("${queue}", hold);`;
+    const { job, program } = await start(queue, code);
+
+    program.kill("SIGTERM");
+    await program.says("stops");
+    await client.put(queue, "");
+
+    assert.deepEqual([await program.ended, (await job.status()).state], ["SIGTERM", "done"], program.out);
+    assert(program.out.includes("cleans up") && !program.out.includes("has returned"), program.out);
+  });
+}
+
+for (const [handler, listen] of Object.entries({
+  stopSignal: `const signal = stopSignal();`,
+  once: `
+    const stop = new AbortController(), { signal } = stop;
+    process.once("SIGTERM", () => stop.abort());`,
+})) {
+  test(`signal-exit does not end a program that handles the signal with ${handler}`, async () => {
+    const code = `
+      ${listen}
+      signal.onabort = () => console.log("stops");
+      ${EXIT_HOOKS[4]}
+      await client.worker("${handler}", { signal }, hold);`;
+    const { job, program } = await start(handler, code);
+
+    program.kill("SIGTERM");
+    await program.says("stops");
+    await client.put(handler, "");
+
+    assert.deepEqual([await program.ended, (await job.status()).state], [0, "done"], program.out);
+  });
+}

@@ -6,7 +6,7 @@ import { types } from "node:util";
 
 import { shared } from "./copies.js";
 import { InvalidError } from "./errors.js";
-import { clearTimeout, setTimeout } from "./timers.js";
+import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
 
 /**
  * Calls `then` once when the signal is aborted, or now if it already is. Returns a function that
@@ -86,6 +86,14 @@ export function isStopping(): boolean {
   return stopping.hasBegun;
 }
 
+/**
+ * @internal Removes a listener after all listeners have got the current signal. The package
+ * `signal-exit`, which `execa` and others use, ends the process if it finds only its own.
+ */
+export function stopListening(name: EndSignal, listener: (name: string) => void): void {
+  setImmediate(() => process.off(name, listener));
+}
+
 /** The signals that ask a process to stop. */
 export type EndSignal = "SIGTERM" | "SIGINT" | "SIGHUP" | "SIGQUIT" | "SIGBREAK";
 
@@ -102,7 +110,7 @@ export function stopSignal(...names: EndSignal[]): AbortSignal {
   const stop = new AbortController();
   const wanted = names.length > 0 ? names : (["SIGTERM", "SIGINT"] as const satisfies EndSignal[]);
   const end = (name: string) => {
-    for (const other of wanted) process.removeListener(other, end);
+    for (const other of wanted) stopListening(other, end);
     noteStopping();
     stop.abort(new DOMException(`the process got ${name}`, "AbortError"));
   };
