@@ -2,7 +2,7 @@ export type { Attempt } from "./once/record.js";
 export type { CallOptions, ClientOptions } from "./transport/calls.js";
 export { Client } from "./client.js";
 export type { EndedJob, StepOutcome } from "./jobs/cleanup.js";
-export type { Duration, Wait } from "./transport/duration.js";
+export type { Duration, Instant, Wait } from "./transport/duration.js";
 export {
   EnqueueManyError,
   type EnqueueOptions,

@@ -7,7 +7,7 @@ import { type Id, idText } from "../once/keys.js";
 import { checkOptions, content, type KnownOptions, refuseMissing } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { brand } from "../transport/copies.js";
-import { type Duration, millis, millisOr, retentionMillis } from "../transport/duration.js";
+import { type Duration, millis, millisOr, retentionMillis, type Instant, unixMillis } from "../transport/duration.js";
 import {
   AttemptEndedError,
   InvalidError,
@@ -83,7 +83,7 @@ export interface JobOptions {
   /** Delivers the job after this delay: at most 366 days. Default: at once. */
   delay?: Duration | undefined;
   /** Delivers the job at this time or later. It cannot be combined with `delay`. */
-  at?: Date | undefined;
+  at?: Instant | undefined;
   /**
    * An idempotency key, such as an order id. A repeat gets the first job, even after that job
    * has ended. Another payload throws a `MismatchError`, unless `onDuplicate` is `first`. As in
@@ -177,7 +177,6 @@ export function newJob(payload: unknown, options: JobOptions): Body {
   const isRaw = typeof payload === "string" || types.isUint8Array(payload);
   const text = isRaw ? payload : JSON.stringify(payload);
   if (text === undefined) throw new InvalidError("payload: give text, bytes, or a value for JSON");
-  if (Number.isNaN(at?.getTime())) throw new InvalidError("at: this is not a valid date");
 
   refuseMissing(options, "group");
   if (mergeKey === undefined && options.mergeUntil !== undefined) {
@@ -190,7 +189,7 @@ export function newJob(payload: unknown, options: JobOptions): Body {
   return {
     ...content("payload", text),
     delay_ms: delay === undefined ? undefined : millis(delay, "delay"),
-    run_at_unix_ms: at?.getTime(),
+    run_at_unix_ms: at ? unixMillis(at, "at") : undefined,
     ...("key" in options && { key: idText(options.key) }),
     key_retention_ms: retentionMillis(options.keyRetention, "keyRetention"),
     merge_key: mergeKey === undefined ? undefined : idText(mergeKey),

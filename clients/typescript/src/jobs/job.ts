@@ -18,7 +18,7 @@ import { type Rest, refuseOptions } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, notAfterNow } from "../transport/clock.js";
 import { brand } from "../transport/copies.js";
-import type { Duration } from "../transport/duration.js";
+import type { Duration, Instant } from "../transport/duration.js";
 import { FencedError, jobLabel, LostError, type RefusedError } from "../transport/errors.js";
 import { findCause } from "../transport/thrown.js";
 import type { TraceFields } from "../transport/tracing.js";
@@ -290,7 +290,7 @@ export class Job {
    * Like `sleep`, but until `when`, which is at most ten years ahead. The time of the job's first
    * call counts, and one in the past has elapsed at once.
    */
-  sleepUntil(name: string, when: Date, ...surplus: []): Promise<void> {
+  sleepUntil(name: string, when: Instant, ...surplus: []): Promise<void> {
     return this.steps.startSleepUntil(name, when, surplus) as Promise<void>;
   }
 

@@ -1,10 +1,8 @@
 // Schedules: the cluster enqueues a job at each tick of a calendar.
 
-import { types } from "node:util";
-
 import { type KnownOptions, optionsOf } from "../transport/arguments.js";
 import { type Body, CALL_OPTIONS, type CallOptions, type Calls } from "../transport/calls.js";
-import { type Duration, millisOr } from "../transport/duration.js";
+import { type Duration, millisOr, type Instant, unixMillis } from "../transport/duration.js";
 import { InvalidError, NotFoundError } from "../transport/errors.js";
 import { DELIVERY_OPTIONS, type EnqueueOptions, newJob } from "./enqueue.js";
 
@@ -35,7 +33,7 @@ export interface RunOptions extends CallOptions {
    * calendar does not move. Throws a `ConflictError` if the tick is not listed as missed. Only the
    * test server accepts a future time.
    */
-  at?: Date;
+  at?: Instant;
   /** Also runs a past tick that is not listed as missed. Its job may have run before. */
   force?: boolean | undefined;
 }
@@ -147,11 +145,10 @@ export class Schedule {
     const options = optionsOf("run", rest, RUN_OPTIONS);
     const { at, force, signal } = options;
     // Without its time, the call would add a job that belongs to no tick.
-    if ("at" in options && !(types.isDate(at) && at.getTime() >= 0)) {
-      throw new InvalidError("at: give the time of a tick as a Date");
-    }
+    const at_unix_ms = "at" in options ? unixMillis(at as Instant, "at") : undefined;
+    if (at_unix_ms !== undefined && at_unix_ms < 0) throw new InvalidError("at: no tick is before 1970");
 
-    const body = { at_unix_ms: at?.getTime(), force };
+    const body = { at_unix_ms, force };
     return (await this.#change<{ job: { id: string } }>("run", { signal }, body)).job.id;
   }
 

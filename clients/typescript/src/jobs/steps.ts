@@ -11,8 +11,6 @@
 //
 // This file makes the calls. `attempt.ts` decides whether they may begin, and what is reported.
 
-import { types } from "node:util";
-
 import { type WorkOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { jsonOrText } from "../once/results.js";
@@ -22,7 +20,7 @@ import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
 import { currentScope, withContext } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
-import { type Duration, millis } from "../transport/duration.js";
+import { type Duration, millis, type Instant, isNegative, unixMillis } from "../transport/duration.js";
 import { InvalidError, log, refused, RefusedError, warn } from "../transport/errors.js";
 import { isInstance } from "../transport/thrown.js";
 import { nextTurn } from "../transport/timers.js";
@@ -132,7 +130,7 @@ export class Steps {
     return this.#startWait({ kind, name }, () => waitFields(kind, name, duration, surplus));
   }
 
-  startSleepUntil(name: string, when: Date, surplus: unknown[]): Promise<unknown> {
+  startSleepUntil(name: string, when: Instant, surplus: unknown[]): Promise<unknown> {
     return this.#startWait({ kind: "sleep", name }, () => sleepUntilFields(name, when, surplus));
   }
 
@@ -386,17 +384,15 @@ export class Steps {
 function waitFields(kind: WaitKind, name: string, duration: Duration | 0, surplus: unknown[]): Body {
   refuseSurplus(kind, surplus, "give only a name and a duration");
 
-  const isNegative = typeof duration === "object" && Object.values(duration).some((amount) => amount < 0);
-  const timeout_ms = duration === 0 || isNegative ? 0 : millis(duration, kind === "wait" ? "timeout" : "sleep");
+  const timeout_ms =
+    duration === 0 || isNegative(duration) ? 0 : millis(duration, kind === "wait" ? "timeout" : "sleep");
   return { name, timeout_ms, sleep: kind === "sleep" };
 }
 
-function sleepUntilFields(name: string, when: Date, surplus: unknown[]): Body {
+function sleepUntilFields(name: string, when: Instant, surplus: unknown[]): Body {
   refuseSurplus("sleepUntil", surplus, "give only a name and a date");
-  if (!types.isDate(when)) throw new InvalidError("sleepUntil: give the time as a Date");
-  if (Number.isNaN(when.getTime())) throw new InvalidError("sleepUntil: this is not a valid date");
 
-  return { name, sleep: true, until_unix_ms: Math.max(when.getTime(), 0) };
+  return { name, sleep: true, until_unix_ms: Math.max(unixMillis(when, "sleepUntil"), 0) };
 }
 
 /** @internal */
