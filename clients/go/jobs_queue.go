@@ -301,7 +301,7 @@ type EnqueueStatus string
 const (
 	Enqueued       EnqueueStatus = "enqueued"     // it was added, or is a duplicate
 	EnqueueUnknown EnqueueStatus = "unknown"      // it was sent, and may have been added
-	NotEnqueued    EnqueueStatus = "not-enqueued" // its piece was refused, or was never sent
+	NotEnqueued    EnqueueStatus = "not-enqueued" // it was certainly not added
 )
 
 // EnqueueOutcome is the outcome of one job in a failed EnqueueMany.
@@ -319,10 +319,7 @@ type EnqueueManyError struct {
 }
 
 func newEnqueueManyError(cause error, added []EnqueuedJob, pieceJobs, allJobs int) *EnqueueManyError {
-	// errors.Is could also find the unknown outcome of a step that has ended the caller's attempt.
-	failed, _ := cause.(*failure)
-	isUnknown := failed != nil && failed.kind == ErrUnknown
-
+	isUnknown := mayHaveAdded(cause)
 	outcomes := make([]EnqueueOutcome, allJobs)
 	for i := range outcomes {
 		switch {
@@ -335,6 +332,18 @@ func newEnqueueManyError(cause error, added []EnqueuedJob, pieceJobs, allJobs in
 		}
 	}
 	return &EnqueueManyError{outcomes, cause}
+}
+
+// mayHaveAdded reports whether a piece may be in its queue despite this error.
+func mayHaveAdded(err error) bool {
+	// errors.Is could also find the unknown outcome of a step that has ended the caller's attempt.
+	switch err := err.(type) {
+	case *failure:
+		return err.kind == ErrUnknown
+	case *RefusedError:
+		return err.WasApplied() || err.followsLostTry
+	}
+	return false
 }
 
 // Error counts the outcomes, and names the cause.

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 )
 
@@ -140,6 +141,48 @@ func TestOnlyThePieceWithoutAResponseIsUnknown(t *testing.T) {
 
 	wants(t, err, ErrUnknown)
 	wantsOutcomes(t, err, 100, 100, 50)
+}
+
+func TestAPieceThatWasAppliedWithoutAResponseIsUnknown(t *testing.T) {
+	t.Parallel()
+	c := connectWatched(t, nil)
+	c.intercept = func(w http.ResponseWriter, request string) bool {
+		if !strings.Contains(request, `"job-100"`) {
+			return false
+		}
+		w.Header().Set("Content-Type", mediaProblem)
+		w.WriteHeader(http.StatusTooManyRequests)
+		fmt.Fprint(w, `{"code": "RATE_LIMITED", "outcome": "applied"}`)
+		return true
+	}
+
+	_, err := c.EnqueueMany(t.Context(), unique(), keyedJobs(250))
+
+	wantsOutcomes(t, err, 100, 100, 50)
+}
+
+func TestAPieceThatNetHTTPHasSentAgainIsUnknownAfterARefusal(t *testing.T) {
+	t.Parallel()
+	for _, code := range []Code{ErrDenied, ErrRateLimited} {
+		var tries atomic.Int32
+		client := connect(t, startRefusingProxy(t, func(_, body string) Code {
+			if !strings.Contains(body, `"job-100"`) {
+				return ""
+			}
+			if tries.Add(1) == 1 {
+				panic(http.ErrAbortHandler) // breaks the connection that the first piece has used
+			}
+			return code
+		}))
+		jobs := keyedJobs(250)
+		for i := range jobs {
+			jobs[i].Payload = bytes.Repeat([]byte("a"), 1000) // too large for a batch
+		}
+
+		_, err := client.EnqueueMany(t.Context(), unique(), jobs)
+
+		wantsOutcomes(t, err, 100, 100, 50)
+	}
 }
 
 func TestAPieceWhoseResponseIsLostIsAddedOnce(t *testing.T) {

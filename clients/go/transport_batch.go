@@ -322,7 +322,7 @@ func (b *batcher) finish(f *flight, whole rawResponse, err error) {
 	for i, q := range calls {
 		q.response, q.err = whole, err
 		if err == nil && batch.Replies != nil {
-			q.response = rawResponse{batch.Replies[i].Status, mediaReply, batch.Replies[i].Body}
+			q.response = rawResponse{status: batch.Replies[i].Status, media: mediaReply, text: batch.Replies[i].Body}
 			if q.response.status != http.StatusOK {
 				q.response.media = mediaProblem
 			}

@@ -325,9 +325,11 @@ func (f *failure) Unwrap() []error {
 // its response. But the server may return the codes below before it looks up that response, or
 // after it has forgotten it. The outcome is then unknown.
 func afterLostTries(r request, wasSent bool, refused *RefusedError) error {
+	refused.followsLostTry = refused.followsLostTry || wasSent
+
 	switch refused.Code {
 	case ErrSessionExpired, ErrRateLimited, ErrQuota:
-		if wasSent && r.id != nil {
+		if refused.followsLostTry && r.id != nil {
 			return &failure{call: r.call, kind: ErrUnknown, cause: refused}
 		}
 	}
@@ -383,8 +385,11 @@ func (c *Client) try(
 	if err != nil && !errors.As(err, &refused) {
 		c.dropIdle(endpoint, false) // these connections may lead to the server's old address
 	}
+	if refused != nil {
+		refused.followsLostTry = got.wasResent
+	}
 	if refused != nil && refused.Code == ErrUnauthenticated && c.login.reload(sentLogin) {
-		return refused.outcome == "unknown", fmt.Errorf("%s: %w", endpoint, errPasswordChanged)
+		return refused.outcome == "unknown" || got.wasResent, fmt.Errorf("%s: %w", endpoint, errPasswordChanged)
 	}
 	return true, err // even a member of another cluster has applied the call
 }
@@ -414,6 +419,8 @@ type rawResponse struct {
 	status int
 	media  string
 	text   []byte
+	// net/http has sent the request again, because its first connection broke.
+	wasResent bool
 }
 
 const mediaReply, mediaProblem = "application/json", "application/problem+json"
@@ -422,16 +429,17 @@ const mediaReply, mediaProblem = "application/json", "application/problem+json"
 func (c *Client) exchange(
 	ctx context.Context, pool *http.Transport, endpoint, call string, body []byte,
 ) (_ rawResponse, sent bool, _ error) {
-	var connected atomic.Bool
+	var connections atomic.Int32
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
+		GotConn: func(httptrace.GotConnInfo) { connections.Add(1) },
 	})
 	response, err := c.open(ctx, pool, endpoint, call, body)
 	if err != nil {
-		return rawResponse{}, connected.Load(), err
+		return rawResponse{}, connections.Load() > 0, err
 	}
 	defer response.Body.Close()
 	got, err := readResponse(response)
+	got.wasResent = connections.Load() > 1
 	return got, true, err
 }
 
@@ -444,7 +452,7 @@ func readResponse(response *http.Response) (rawResponse, error) {
 		return rawResponse{}, unexpectedResponseError{errors.New("the response is too long"), response.StatusCode}
 	}
 	media, _, _ := strings.Cut(response.Header.Get("Content-Type"), ";")
-	return rawResponse{response.StatusCode, media, text}, nil
+	return rawResponse{status: response.StatusCode, media: media, text: text}, nil
 }
 
 // open sends a call, and returns the response before its body is read.

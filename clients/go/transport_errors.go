@@ -90,7 +90,8 @@ const errServerTimeout Code = "TIMEOUT"
 // Error returns the code.
 func (c Code) Error() string { return string(c) }
 
-// RefusedError is returned when the server refuses a call. Nothing has changed.
+// RefusedError is returned when the server refuses a call. Nothing has changed, unless WasApplied
+// reports true.
 type RefusedError struct {
 	Code   Code              // the reason, which errors.Is compares
 	Detail string            // one human-readable sentence
@@ -103,7 +104,14 @@ type RefusedError struct {
 
 	outcome string
 	cluster uint64
+	// An earlier try may have been applied. A server refuses some calls, such as those with an
+	// outdated login, before it looks for such a try.
+	followsLostTry bool
 }
+
+// WasApplied reports whether the change was made, but the server has not kept its response, or
+// cannot send it.
+func (r *RefusedError) WasApplied() bool { return r.outcome == "applied" }
 
 // Error returns the detail and the code.
 func (r *RefusedError) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }

@@ -123,7 +123,8 @@ func (r *retrier) mayBeForgotten(now time.Duration) bool {
 func (r *retrier) tryFailed(now time.Duration, sent bool, err error) (mustPause bool) {
 	var refused *RefusedError
 	errors.As(err, &refused)
-	mayBeApplied := sent && (refused == nil || refused.outcome == "unknown" || refused.Code == errServerTimeout)
+	mayBeApplied := sent && (refused == nil || refused.outcome == "unknown" || refused.Code == errServerTimeout ||
+		refused.followsLostTry)
 	if mayBeApplied && !r.wasSent {
 		r.wasSent = true
 		r.firstSent = r.lastTry

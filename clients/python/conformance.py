@@ -381,6 +381,16 @@ def enqueue(a: Args) -> Any:
         context.detach(token)
 
 
+def enqueue_many(a: Args) -> Any:
+    producer = tenure.Client(timeout=timeout(a)) if "timeout_ms" in a else client
+    jobs = [tenure.NewJob(str(number)) for number in range(a["count"])]
+    try:
+        counts = [len(producer.enqueue_many(a["queue"], jobs)), 0, 0]
+    except tenure.EnqueueManyError as error:
+        counts = [len(error.enqueued), len(error.unknown), len(error.not_enqueued)]
+    return dict(zip(["enqueued", "unknown", "not_enqueued"], counts, strict=True))
+
+
 def job_handle(a: Args) -> tenure.JobHandle:
     return client.job(a.get("id"), queue=a.get("queue"), key=a.get("key"))
 
@@ -1264,6 +1274,7 @@ CALLS: dict[str, Callable[[Args], Any]] = {
     "list": lambda a: {"keys": [record.key for record in client.list(a["prefix"])]},
     "update": update,
     "watch": lambda a: client.watch(**a),
+    "enqueue.many": enqueue_many,
     "enqueue.options": lambda a: {"id": client.enqueue(**keywords(a)).id},
     "job.result": lambda a: {"result": job_handle(a).result(a.get("wait_ms", 0) / 1000)},
     "job.status": job_status,

@@ -163,6 +163,16 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const caller = propagation.extract(context.active(), { traceparent });
     return context.with(caller, () => client.enqueue(queue, body, { ...keyed(key), mergeKey: merge_key }));
   },
+  "enqueue.many": async ({ queue, count, timeout_ms }) => {
+    const jobs = Array.from({ length: count }, (_, at) => ({ payload: `${at}` }));
+    try {
+      return { enqueued: (await within(timeout_ms).enqueueMany(queue, jobs)).length, unknown: 0, not_enqueued: 0 };
+    } catch (error) {
+      if (!(error instanceof tenure.EnqueueManyError)) throw error;
+      const countOf = (wanted: string) => error.outcomes.filter(({ status }) => status === wanted).length;
+      return { enqueued: countOf("enqueued"), unknown: countOf("unknown"), not_enqueued: countOf("not-enqueued") };
+    }
+  },
   "enqueue.options": (args) =>
     client.enqueue(args.queue, args.body, {
       ...(args.group && { group: args.group }),

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import tenure
-from conftest import Network
+from conftest import Network, refusal
 from patience import LONG, SOON, skip
 from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse, Reply
 from test_queue import read_job
@@ -161,6 +161,16 @@ def test_only_a_piece_that_may_have_arrived_is_unknown(
     assert (len(error.enqueued), len(error.unknown)) == (100, unknown_count)
     assert error.unknown + error.not_enqueued == jobs[100:]
     assert len(pieces(network)) == 2
+
+
+def test_a_piece_that_is_refused_after_a_lost_response_is_unknown(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    replies = iter([NoResponse("connection reset", sent=True), refusal("DENIED")])
+    network.intercept = lambda request: next(replies) if b"job-100" in request.body else None
+
+    with pytest.raises(tenure.EnqueueManyError, match=r"\(100 unknown, 50 not enqueued\)"):
+        client.enqueue_many(name, keyed_jobs(250))
 
 
 def test_a_piece_whose_response_is_lost_is_added_once(

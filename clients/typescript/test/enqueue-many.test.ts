@@ -119,6 +119,19 @@ test("only the piece without a response is unknown", async () => {
   await stopped(enqueue(), { "not-enqueued": 250 });
 });
 
+test("a piece is unknown even if its signal is aborted with the refusal of another call", async () => {
+  const [[proxy, producer], stop] = [await proxied(), new AbortController()];
+  const refusal = await client.read("jobs:get", { id: "1-0" }).catch((error: unknown) => error);
+  proxy.drops = (request) => {
+    if (request.includes('"job-0"')) stop.abort(refusal);
+    return stop.signal.aborted;
+  };
+
+  const call = producer.enqueueMany("aborted", keyedJobs(150), { signal: stop.signal });
+
+  await stopped(call, { unknown: 100, "not-enqueued": 50 });
+});
+
 test("a piece that the fence refuses is not enqueued", async () => {
   const jobs = [...keyedJobs(100), { payload: "" }];
   const causes: unknown[] = [];

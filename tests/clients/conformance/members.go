@@ -38,9 +38,9 @@ func newCluster(binary, directory string, members int, flags string) *cluster {
 }
 
 func startCluster(binary, directory string, s scenario) (*cluster, error) {
-	flags := ""
+	flags := s.Flags
 	if s.Guarded {
-		flags = guardFlags
+		flags += " " + guardFlags
 	}
 	c := newCluster(binary, directory, max(s.Members, 1), flags)
 

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -317,7 +318,7 @@ func (st *stage) begin(s *step) (<-chan outcome, error) {
 		var body []byte
 		id := ""
 		if s.Body != nil {
-			body, id = []byte(show(st.fill(s.Body))), uuid.NewString()
+			body, id = []byte(show(st.fill(s.Body))), cmp.Or(s.ID, uuid.NewString())
 		}
 		go func() { waiting <- read(st.cluster.ask(method, path, body, id)) }()
 		return waiting, nil

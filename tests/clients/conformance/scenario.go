@@ -26,8 +26,10 @@ type scenario struct {
 	// Expensive scenarios belong to the second tier.
 	Expensive bool `json:"expensive"`
 	// The member uses TLS and requires a login.
-	Guarded bool   `json:"guarded"`
-	Steps   []step `json:"steps"`
+	Guarded bool `json:"guarded"`
+	// Flags are added to the command of each member.
+	Flags string `json:"flags"`
+	Steps []step `json:"steps"`
 
 	topic string // the name of its file
 }
@@ -60,6 +62,7 @@ type step struct {
 	As    string         `json:"as"`
 	Args  map[string]any `json:"args"`
 	Body  map[string]any `json:"body"`
+	ID    string         `json:"id"`    // the request id of an ask; by default a new one for each try
 	Later string         `json:"later"` // do not wait; an `await` step refers to the call by this name
 	Times int            `json:"times"` // how many times to make the call, concurrently
 	Proxy *int           `json:"proxy"` // the index of the affected proxy; absent means all

@@ -27,6 +27,8 @@ var bugs = []bug{
 	{"a change is sent again under a new id", "response-lost",
 		"_transport/core.py", "yield ApiRequest(self.members[member] + path, content,",
 		"yield ApiRequest(self.members[member] + path, json.dumps({**body, 'request': self.change_ids.request().meta} if 'request' in body else body).encode(),"},
+	{"every refused piece counts as not enqueued", "bulk-response-not-kept",
+		"_jobs/bulk.py", `return cause.outcome != "not_applied" or cause._follows_lost_try`, "return False"},
 	{"a lost session is renewed", "lost-stays-lost",
 		"_leases/lease.py", "while lease.needs_renewal():", "while True:"},
 }

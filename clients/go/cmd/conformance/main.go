@@ -62,7 +62,7 @@ type line struct {
 		Slow                                    any
 		Traceparent                             string
 		By                                      int64
-		Status, Size, Amount, Repeat            int
+		Status, Size, Amount, Repeat, Count     int
 		After, Settle                           string
 		IfRevision                              *uint64 `json:"if_revision"`
 		Fail, Unknown, Declined                 bool
@@ -514,6 +514,8 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"result": done.Result, "ran": done.Ran}, err
 	case "idempotent":
 		return d.idempotent(l)
+	case "enqueue.many":
+		return enqueueMany(ctx, c, a.Queue, a.Count)
 	case "enqueue", "enqueue.options":
 		carrier := propagation.MapCarrier{"traceparent": a.Traceparent}
 		ctx = propagation.TraceContext{}.Extract(ctx, carrier)
@@ -719,6 +721,25 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return nil, reservation.Cancel(ctx)
 	}
 	return nil, errUnsupported
+}
+
+func enqueueMany(ctx context.Context, c *tenure.Client, queue string, count int) (response, error) {
+	jobs := make([]tenure.NewJob, count)
+	for i := range jobs {
+		jobs[i].Payload = fmt.Append(nil, i)
+	}
+
+	added, err := c.EnqueueMany(ctx, queue, jobs)
+	counts := map[tenure.EnqueueStatus]int{tenure.Enqueued: len(added)}
+	if stopped, ok := errors.AsType[*tenure.EnqueueManyError](err); ok {
+		for _, outcome := range stopped.Outcomes {
+			counts[outcome.Status]++
+		}
+	} else if err != nil {
+		return nil, err
+	}
+	return response{"enqueued": counts[tenure.Enqueued], "unknown": counts[tenure.EnqueueUnknown],
+		"not_enqueued": counts[tenure.NotEnqueued]}, nil
 }
 
 func addIf[O any](options []O, isGiven bool, option O) []O {

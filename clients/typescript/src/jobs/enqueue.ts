@@ -267,12 +267,17 @@ export async function enqueueMany(
       // Handlers, and the listener for unhandled rejections, recognize this error by its class.
       if (cause instanceof AttemptEndedError) throw cause;
 
-      const hadNoEffect =
-        !wasSent || [RefusedError, UnavailableError, InvalidError].some((kind) => cause instanceof kind);
+      // The reason of a signal may be the error of another call.
+      const hadNoEffect = !wasSent || (cause !== write.signal?.reason && provesNoEffect(cause));
       throw new EnqueueManyError(cause, added, hadNoEffect ? 0 : piece.length, checked.length);
     }
   }
   return added;
+}
+
+function provesNoEffect(error: unknown): boolean {
+  if (error instanceof RefusedError) return !error.wasApplied && !error.followsLostTry;
+  return error instanceof UnavailableError || error instanceof InvalidError;
 }
 
 /** Jobs that all have a key cannot repeat, so they need no fence. */

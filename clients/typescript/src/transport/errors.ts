@@ -200,7 +200,7 @@ export interface Problem {
   retry_after_ms: string;
 }
 
-/** A server refused the call. Nothing changed. */
+/** A server refused the call. Nothing changed, unless `wasApplied` is true. */
 export class RefusedError extends TenureError {
   /** Details of the refusal, depending on the code. Numbers are decimal. */
   readonly facts: Readonly<Record<string, string>>;
@@ -208,6 +208,13 @@ export class RefusedError extends TenureError {
   readonly retryable: boolean;
   /** When to try again, in milliseconds, if the server has an estimate. */
   readonly retryAfterMs: number | undefined;
+  /** The change was made, but the server has not kept its response, or cannot send it. */
+  readonly wasApplied: boolean;
+  /**
+   * @internal An earlier try may have been applied. A server refuses some calls, such as those with
+   * an outdated login, before it looks for such a try.
+   */
+  followsLostTry = false;
 
   /** @internal */
   constructor(problem: Problem) {
@@ -215,6 +222,7 @@ export class RefusedError extends TenureError {
     this.facts = problem.facts;
     this.retryable = problem.retryable;
     this.retryAfterMs = Number(problem.retry_after_ms) || undefined;
+    this.wasApplied = problem.outcome === "applied";
   }
 }
 

@@ -148,6 +148,8 @@ export class Tries {
   /** The error of a call that ends with this refusal. */
   refusal(problem: Problem): TenureError {
     const error = refused(problem);
+    error.followsLostTry = this.#mayBeApplied;
+
     const hidesEarlierTry = this.#mayBeApplied && EARLY_REFUSALS.includes(problem.code);
     const isUnknown = hidesEarlierTry || (this.#plan.changes && problem.outcome === "unknown");
     if (!isUnknown) return error;

@@ -146,8 +146,7 @@ def _pieces(jobs: list[NewJob]) -> Iterator[list[NewJob]]:
 def _stopped(
     cause: TenureError, queue: str, enqueued: list[Any], piece: list[NewJob], jobs: list[NewJob]
 ) -> EnqueueManyError:
-    is_uncertain = isinstance(cause, RefusedError) and cause.outcome != "not_applied"
-    unknown = piece if is_uncertain or isinstance(cause, UnknownError) else []
+    unknown = piece if _may_have_added(cause) else []
     not_enqueued = jobs[len(enqueued) + len(unknown) :]
 
     if not isinstance(cause, RefusedError):
@@ -157,3 +156,9 @@ def _stopped(
         f"({len(unknown)} unknown, {len(not_enqueued)} not enqueued): {cause}"
     )
     return EnqueueManyError(message, enqueued, unknown, not_enqueued)
+
+
+def _may_have_added(cause: TenureError) -> bool:
+    if isinstance(cause, RefusedError):
+        return cause.outcome != "not_applied" or cause._follows_lost_try
+    return isinstance(cause, UnknownError)

@@ -190,6 +190,9 @@ class RefusedError(TenureError):
         """`not_applied`: nothing has changed. `unknown`: an earlier try of this call may still have
         happened. `applied`: it happened, and its response is no longer stored. `none`: the call
         only reads."""
+        self._follows_lost_try = False
+        """An earlier try may have been applied. A member refuses some calls, such as those with an
+        outdated login, before it looks for such a try."""
 
     def __str__(self) -> str:
         return self.detail or self.code

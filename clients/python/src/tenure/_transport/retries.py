@@ -192,7 +192,10 @@ class Retries:
     def refusal(self, problem: dict[str, Any]) -> TenureError:
         if self._may_have_changed() and problem["code"] in _INCONCLUSIVE:
             problem["outcome"] = "unknown"
-        return refused(problem)
+
+        error = refused(problem)
+        error._follows_lost_try = self._may_have_changed()
+        return error
 
     def final_error(self) -> TenureError:
         if self.store_refusal is not None:
