@@ -57,7 +57,8 @@ func Validate[T any](check func(T) error) SettingsOption[T] {
 
 // LastKnown stores each accepted version in a file. The program starts with that version if the
 // server cannot provide an acceptable one. The file also records that the key has no version, so
-// that the program can start with the initial value in an outage.
+// that the program can start with the initial value in an outage. A file with other content is
+// never overwritten.
 func LastKnown(file string) AnySettingsOption { return func(o *settingsOptions) { o.file = file } }
 
 // InstanceName decides whether this program is in the share that gets a candidate version. The name

@@ -3,7 +3,8 @@ package tenure
 // The last known file of a setting. All clients use the same format: one line each for the SHA-256
 // of the rest, the format's name, the version, the revision and the key, and then the content.
 // Version 0, with revision 0 and no content, records that the key had no version. It has a format
-// of its own, so that no reader takes it for an empty value.
+// of its own, so that no reader takes it for an empty value. A file with other content is never
+// replaced.
 
 import (
 	"crypto/sha256"
@@ -11,6 +12,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 )
 
@@ -18,6 +20,9 @@ const (
 	lastKnownFormat = "tenure-config 1"
 	noVersionFormat = "tenure-no-config 1"
 )
+
+// lastKnownHeader matches what precedes the key in a file.
+var lastKnownHeader = regexp.MustCompile(`^[0-9a-f]{64}\ntenure-(no-)?config 1\n\d+\n\d+\n`)
 
 // configVersion is a version of a setting. The numbers alone do not identify it, because they can
 // repeat after a purge or a restore.
@@ -46,12 +51,39 @@ func forgetNoVersion(path, key string) error {
 }
 
 func storeLastKnown(path, key string, version configVersion) error {
+	if err := refuseForeignFile(path, key); err != nil {
+		return err
+	}
 	return replaceFile(path, []byte(lastKnownText(key, version)))
+}
+
+// refuseForeignFile fails unless the file is missing, is empty, or begins with a header for this key.
+func refuseForeignFile(path, key string) error {
+	text, err := readRegularFile(path)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+
+	header := lastKnownHeader.Find(text)
+	isOwn := header != nil && strings.HasPrefix(string(text[len(header):]), key+"\n")
+	if len(text) > 0 && !isOwn {
+		return errors.New("the file is not overwritten, because it does not hold this setting's last known value. " +
+			"Name another file, or remove this one")
+	}
+	return nil
+}
+
+// readRegularFile refuses a device or a pipe, which might look empty, or never end.
+func readRegularFile(path string) ([]byte, error) {
+	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
+		return nil, errors.New("it is not a regular file")
+	}
+	return os.ReadFile(path)
 }
 
 // loadLastKnown refuses a file that is damaged, or belongs to another key.
 func loadLastKnown(path, key string) (version configVersion, err error) {
-	text, err := os.ReadFile(path)
+	text, err := readRegularFile(path)
 	if err != nil {
 		return version, err
 	}

@@ -340,6 +340,31 @@ func TestAnUnusableLastKnownFileIsIgnoredWithAWarning(t *testing.T) {
 	}
 }
 
+func TestOnlyAnEmptyFileOrTheKeysOwnIsReplaced(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	log := recordLog(client)
+	publish(t, client, key, `{"rate": 100}`)
+	own := lastKnownText(key, configVersion{9, 9, `{"rate": 1}`})
+
+	for before, isKept := range map[string]bool{
+		`{"rate": 10}`:                     true,
+		lastKnownText(key+"-2", noVersion): true,
+		"":                                 false,
+		own[:len(own)-1]:                   false,
+	} {
+		file := filepath.Join(t.TempDir(), "limits")
+		check(t, os.WriteFile(file, []byte(before), 0o600))
+
+		awaitLimits(t, followLimits(t, client, key, LastKnown(file)), 100, nil)
+
+		if after, err := os.ReadFile(file); err != nil || (string(after) == before) != isKept {
+			t.Errorf("%q has become %q: %v", before, after, err)
+		}
+	}
+	log.wants(t, "is not overwritten", 2)
+}
+
 func TestAByteOrderMarkIsDropped(t *testing.T) {
 	t.Parallel()
 	client, key := connect(t), unique()

@@ -133,6 +133,53 @@ def test_without_a_valid_file_an_outage_fails_the_start(
             away.settings(name, default, file=file)
 
 
+@pytest.mark.parametrize("is_published", [True, False])
+@pytest.mark.parametrize("owner", ["author", "another key"])
+def test_a_foreign_file_is_kept(
+    client: tenure.Client,
+    tmp_path: Path,
+    name: str,
+    caplog: pytest.LogCaptureFixture,
+    owner: str,
+    is_published: bool,
+) -> None:
+    file = store_last_known(client, f"{name}-other", tmp_path)
+    if owner == "author":
+        file.write_text('{"margin": 10}')
+    before = file.read_bytes()
+    if is_published:
+        publish(client, name, "20")
+
+    with client.settings(name, 10, file=file) as margin:
+        assert margin.value == (20 if is_published else 10)
+
+    assert file.read_bytes() == before
+    assert "WARNING" in logged(caplog, "is not overwritten")
+
+
+def test_a_pipe_is_not_taken_for_an_empty_file(
+    client: tenure.Client, tmp_path: Path, name: str
+) -> None:
+    os.mkfifo(tmp_path / "pipe")
+
+    client.settings(name, 10, file=tmp_path / "pipe").close()
+
+    assert (tmp_path / "pipe").is_fifo()
+
+
+@pytest.mark.parametrize("length", [0, -1])
+def test_an_empty_or_damaged_file_is_replaced(
+    client: tenure.Client, tmp_path: Path, name: str, length: int
+) -> None:
+    file = store_last_known(client, name, tmp_path)
+    whole = file.read_bytes()
+    file.write_bytes(whole[:length])
+
+    client.settings(name, 10, file=file).close()
+
+    assert file.read_bytes() == whole
+
+
 def test_a_start_outlasts_a_rate_limit(client: tenure.Client, name: str, network: Network) -> None:
     publish(client, name, "100")
     replies = iter([refusal("RATE_LIMITED"), None, *[refusal("RATE_LIMITED")] * 3])

@@ -9,7 +9,7 @@ mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...par
 /** The messages that mention a queue. */
 export const logOf = (queue: string) => logged.filter((message) => message.includes(`\`${queue}\``));
 
-const warnings: string[] = [];
+export const warnings: string[] = [];
 process.on("warning", ({ message }) => warnings.push(message));
 
 /** The process warnings that mention a name. */

@@ -1,6 +1,7 @@
 // Settings: a bad version does no harm, and the last good value survives a restart.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import fs, { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { hostname, tmpdir } from "node:os";
 import { join } from "node:path";
@@ -8,7 +9,7 @@ import { after, describe, test } from "node:test";
 
 import { Client, InvalidError, NotFoundError, UnavailableError } from "tenure-client";
 
-import { logOf } from "./logs.js";
+import { logOf, warnings as allWarnings } from "./logs.js";
 import { nowhere, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
@@ -310,6 +311,54 @@ describe("a bad version", { concurrency: true }, () => {
 
     await assert.rejects(client.settings("unpublished", { default: 0, parse: (async () => 1) as never }), InvalidError);
     await assert.rejects(client.settings("promised", { parse: () => Promise.reject(new Error()) }), /not a promise/);
+  });
+});
+
+describe("the file of last known values", () => {
+  async function start(key: string, file: string): Promise<number> {
+    using settings = await client.settings(key, { default: 10, file });
+    return settings.value;
+  }
+
+  test("a foreign file is kept", async () => {
+    const [ofAuthor, ofAnotherKey] = [join(directory, "limits.json"), join(directory, "another")];
+    writeFileSync(ofAuthor, '{"margin": 10}');
+    await start("foreign/margin-2", ofAnotherKey);
+    await publish("foreign/margin", 20);
+
+    for (const file of [ofAuthor, ofAnotherKey]) {
+      const before = readFileSync(file);
+
+      assert.deepEqual([await start("foreign/margin", file), await start("foreign/unpublished", file)], [20, 10]);
+
+      assert.deepEqual(readFileSync(file), before);
+      const warning = `${file} cannot be written: it is not overwritten`;
+      await until("the warning", () => allWarnings.some((message) => message.startsWith(warning)));
+    }
+  });
+
+  test("a pipe is not taken for an empty file", async () => {
+    const file = join(directory, "pipe");
+    execFileSync("mkfifo", [file]);
+
+    await start("piped", file);
+
+    assert(fs.statSync(file).isFIFO());
+  });
+
+  test("an empty or damaged file is replaced", async () => {
+    const file = join(directory, "healed");
+    await publish("healed", 20);
+    await start("healed", file);
+    const whole = readFileSync(file);
+
+    for (const length of [0, -1]) {
+      writeFileSync(file, whole.subarray(0, length));
+
+      await start("healed", file);
+
+      assert.deepEqual(readFileSync(file), whole);
+    }
   });
 });
 

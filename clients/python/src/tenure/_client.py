@@ -461,7 +461,7 @@ class Client(ClientBase[Lock, Worker]):
             version needs all fields of the default, and may have more. `map`: it may have any keys,
             with values like those of the default. Nested dicts are always records.
         file: keeps the last known value, or that there was none, so that the program can start
-            during an outage.
+            during an outage. A file with other content is never overwritten.
         on_change: called with the starting value before this call returns, and then in the
             background with each change, in order. If it is slow, it skips to the newest value. It
             is called until the settings or the client are closed, even if you drop the result.

@@ -1,6 +1,7 @@
 // The file that stores the last known version of a setting for the program's next start.
 //
-// It is replaced atomically, and has a checksum. All clients of Tenure use the same format.
+// It is replaced atomically, and has a checksum. All clients of Tenure use the same format. A
+// file with other content is never replaced.
 
 import { createHash, randomUUID } from "node:crypto";
 import { open, readFile, realpath, rename, rm, stat } from "node:fs/promises";
@@ -16,6 +17,9 @@ export interface Version {
 
 /** The second line of the file, after its checksum. */
 const magicOf = (version: string | undefined) => (version === "0" ? "tenure-no-config 1" : "tenure-config 1");
+
+/** What precedes the key in a file: the checksum, the format, the version and the revision. */
+const HEADER = /^[0-9a-f]{64}\ntenure-(?:no-)?config 1\n\d+\n\d+\n/;
 
 /** What the file has for a key without a version. */
 export const NO_VERSION: Version = { version: "0", revision: "0", content: "" };
@@ -48,7 +52,7 @@ export async function forgetNoVersion(path: string, key: string): Promise<void> 
 
 /** Returns `undefined` if the file is damaged, or belongs to another key. */
 async function read(path: string, key: string): Promise<Version | undefined> {
-  const text = await readFile(path, "utf8");
+  const text = await readRegularFile(path);
 
   const [sum, magic, version, revision, storedKey, ...content] = text.split("\n");
   const isWhole = sum === digest(text.slice(text.indexOf("\n") + 1)) && magic === magicOf(version);
@@ -57,12 +61,37 @@ async function read(path: string, key: string): Promise<Version | undefined> {
   return version === NO_VERSION.version ? NO_VERSION : { version, revision, content: content.join("\n") };
 }
 
+/** Refuses a device or a pipe, which might look empty, or never end. */
+async function readRegularFile(path: string): Promise<string> {
+  if (!(await stat(path)).isFile()) throw new Error("it is not a regular file");
+  return readFile(path, "utf8");
+}
+
+/** Whether the file exists, and is neither empty nor begins with a header for this key. */
+async function isForeign(path: string, key: string): Promise<boolean> {
+  const text = await readRegularFile(path).catch((error: NodeJS.ErrnoException) => {
+    if (error.code === "ENOENT") return "";
+    throw error;
+  });
+
+  const header = HEADER.exec(text)?.[0];
+  const isOwn = header !== undefined && text.startsWith(`${key}\n`, header.length);
+  return text !== "" && !isOwn;
+}
+
 /** Replaces the file, or the target of a link. It keeps its mode and, if allowed, its owner. */
 export async function writeLastKnown(
   path: string,
   key: string,
   { version, revision, content }: Version,
 ): Promise<void> {
+  if (await isForeign(path, key)) {
+    throw new Error(
+      "it is not overwritten, because it does not hold this setting's last known value. " +
+        "Name another file, or remove this one",
+    );
+  }
+
   const text = [magicOf(version), version, revision, key, content].join("\n");
   const file = await realpath(path).catch(() => path);
   const before = await stat(file).catch(() => undefined);

@@ -32,7 +32,10 @@ import { checkKind, parseLike, type SettingsKind } from "./settings-parse.js";
 export interface SettingsOptions<T> extends FollowOptions<T> {
   /** The starting value if nothing is published, and `file` has none. */
   default?: T | undefined;
-  /** The file that stores the last good version for the next start, or that there was none. */
+  /**
+   * The file that stores the last good version for the next start, or that there was none. A file
+   * with other content is never overwritten.
+   */
   file?: string | undefined;
   /**
    * Converts the published text to the value, and throws to refuse it. A result of `undefined` or

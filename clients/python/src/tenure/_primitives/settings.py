@@ -8,7 +8,7 @@ a refusal fails the start, like a broken configuration file would. The default i
 without a current version. In an outage, only the file can show that.
 
 The file holds an accepted version, or records that the key had none. It is replaced atomically, and
-has a checksum.
+has a checksum. A file with other content is never replaced.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import hashlib
 import logging
 import os
 import random
+import re
 import socket
 import stat
 import tempfile
@@ -57,6 +58,8 @@ File = str | os.PathLike[str]
 
 MAGIC = b"tenure-config 1\n"
 NO_VERSION_MAGIC = b"tenure-no-config 1\n"
+# What precedes the key in a file: the checksum, the format, the version and the revision.
+HEADER = re.compile(rb"[0-9a-f]{64}\ntenure-(?:no-)?config 1\n[0-9]+\n[0-9]+\n")
 # A shorter try at the end of a start would time out, and hide the real reason.
 LAST_TRY_MIN = 0.3
 
@@ -335,6 +338,12 @@ def _text(key: str, version: Version) -> bytes:
 
 def _store(file: File, key: str, version: Version) -> None:
     """Replaces the file atomically."""
+    if _is_foreign(file, key):
+        raise FileExistsError(
+            f"{file} is not overwritten, because it does not hold this setting's last known value. "
+            "Name another file, or remove this one"
+        )
+
     text = _text(key, version)
     path = os.path.realpath(file)
     handle, beside = tempfile.mkstemp(
@@ -350,6 +359,26 @@ def _store(file: File, key: str, version: Version) -> None:
     except BaseException:
         os.unlink(beside)
         raise
+
+
+def _is_foreign(file: File, key: str) -> bool:
+    """Whether the file exists, and is neither empty nor begins with a header for this key."""
+    try:
+        content = _read(file)
+    except FileNotFoundError:
+        return False
+
+    header = HEADER.match(content)
+    is_own = header is not None and content.startswith(key.encode() + b"\n", header.end())
+    return bool(content) and not is_own
+
+
+def _read(file: File) -> bytes:
+    """Refuses a device or a pipe, which might look empty, or never end."""
+    if not stat.S_ISREG(os.stat(file).st_mode):
+        raise OSError(f"{file} is not a regular file")
+    with open(file, "rb") as stored:
+        return stored.read()
 
 
 def _copy_permissions(old: str, new: str) -> None:
@@ -370,8 +399,7 @@ def _copy_permissions(old: str, new: str) -> None:
 def _load(file: File, key: str) -> Version | None:
     """Returns `None` unless the file is intact, and belongs to this key."""
     try:
-        with open(file, "rb") as stored:
-            checksum, _, text = stored.read().partition(b"\n")
+        checksum, _, text = _read(file).partition(b"\n")
     except OSError:
         return None
     if checksum != hashlib.sha256(text).hexdigest().encode():
