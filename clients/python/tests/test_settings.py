@@ -427,6 +427,8 @@ def test_without_parse_a_value_must_resemble_the_default(
         ({"margin": 1}, {"kind": "struct"}, "kind is 'struct'"),
         ({"margin": 1}, {"kind": "map", "parse": json.loads}, "no effect with `parse`"),
         ([1], {"kind": "map"}, "must be an object"),
+        ({"eu": {"lamp": 30}}, {"kind": "map"}, "nested fields in `eu`.*pass `parse`"),
+        ({"eu": 1, "us": [{"lamp": 30}]}, {"kind": "map"}, "nested fields in `us`"),
     ],
 )
 def test_an_object_needs_exactly_one_way_to_read_it(
@@ -437,13 +439,13 @@ def test_an_object_needs_exactly_one_way_to_read_it(
 
 
 def test_a_map_has_any_keys_and_values_like_its_default(client: tenure.Client, name: str) -> None:
-    publish(client, name, '{"eu-west-2": {"share": 100}}')
-    regions = client.settings(name, {"eu-west-1": {"share": 100}}, kind="map")
+    publish(client, name, '{"eu-west-2": 100}')
+    regions = client.settings(name, {"eu-west-1": 100}, kind="map")
     assert list(regions.value) == ["eu-west-2"]
 
-    publish(client, name, '{"eu-west-3": {"share": "all"}}')
+    publish(client, name, '{"eu-west-3": "all"}')
 
-    until(lambda: "expected a number for `eu-west-3.share`" in str(regions.error), "the refusal")
+    until(lambda: "expected a number for `eu-west-3`" in str(regions.error), "the refusal")
 
 
 @pytest.mark.parametrize(

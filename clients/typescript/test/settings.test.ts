@@ -435,9 +435,16 @@ describe("without `parse`, the default is a rough schema", () => {
     }
   });
 
+  test("a map whose default has nested fields is refused at the call", async () => {
+    for (const example of [{ eu: { lamp: 30 } }, { us: 1, eu: [{ lamp: 30 }] }]) {
+      const call = client.settings("unpublished", { default: example, kind: "map" });
+
+      await assert.rejects(call, { name: "InvalidError", message: /nested fields in `eu`.*`parse`/ });
+    }
+  });
+
   test("the values of a map are like those of its default", async () => {
     await assert.rejects(read({ eu: 1 }, '{"us": "1"}', "map"), /`us` is a string, but the default is a number/);
-    await assert.rejects(read({ eu: { margin: 1 } }, '{"us": {}}', "map"), /the field `us.margin` is missing/);
     await assert.rejects(read({ eu: 1 }, "[]", "map"), /it is an array/);
   });
 });

@@ -459,7 +459,8 @@ class Client(ClientBase[Lock, Worker]):
             needs `parse`.
         kind: required without `parse` if `default` has a dict that is not empty. `record`: a
             version needs all fields of the default, and may have more. `map`: it may have any keys,
-            with values like those of the default. Nested dicts are always records.
+            with values like those of the default. A map whose default has nested fields needs
+            `parse` instead.
         file: keeps the last known value, or that there was none, so that the program can start
             during an outage. A file with other content is never overwritten.
         on_change: called with the starting value before this call returns, and then in the

@@ -24,8 +24,19 @@ export function checkKind(options: { default?: unknown; parse?: unknown; kind?: 
   if (kind !== "record" && kind !== "map") throw new InvalidError(`kind: use ${KINDS}`);
   if (parse !== undefined) throw new InvalidError("kind: it has no effect with `parse`. Remove one of them");
   if (example === undefined) throw new InvalidError("kind: it describes `default`, so give that too");
-  if (kind === "map" && !isObject(example)) {
+  if (kind === "map") checkMap(example);
+}
+
+function checkMap(example: unknown): void {
+  if (!isObject(example))
     throw new InvalidError(`kind: the default of a map must be an object, not ${typeOf(example)}`);
+
+  const nested = Object.keys(example).find((key) => hasFields(example[key]));
+  if (nested !== undefined) {
+    throw new InvalidError(
+      `kind: the default has nested fields in \`${nested}\`, and "map" does not say whether a version needs them. ` +
+        "Give `parse` instead",
+    );
   }
 }
 

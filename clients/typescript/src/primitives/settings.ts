@@ -51,8 +51,8 @@ export interface SettingsOptions<T> extends FollowOptions<T> {
    * What the objects in `default` are. It is required if one has fields, unless there is `parse`.
    *
    * - `record`: each object of a version needs all fields of the default's. Others are accepted.
-   * - `map`: the outermost object may have any keys, with values like those of the default. Objects
-   *   within are records.
+   * - `map`: a version may have any keys, with values like those of the default. A map whose
+   *   default has nested fields needs `parse` instead.
    */
   kind?: SettingsKind | undefined;
   /** A stable name, which decides whether this process gets a candidate. Default: the host name. */

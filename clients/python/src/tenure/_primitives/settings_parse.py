@@ -47,8 +47,20 @@ def _check_default(default: object, kind: Kind | None) -> None:
         raise InvalidError(
             f"the default has an object with fields, so it needs `parse` or a kind: pass {_KINDS}"
         )
-    if kind == "map" and not isinstance(default, Mapping):
+    if kind == "map":
+        _check_map(default)
+
+
+def _check_map(default: object) -> None:
+    if not isinstance(default, Mapping):
         raise InvalidError(f"the default of a map must be an object, not {_json_type(default)}")
+
+    for key, value in default.items():
+        if _has_fields(value):
+            raise InvalidError(
+                f'the default has nested fields in `{key}`, and kind="map" does not say whether a '
+                "version needs them: pass `parse` instead"
+            )
 
 
 def _parser_like[T](default: T, kind: Kind | None) -> Callable[[str], T]:
