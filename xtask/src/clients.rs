@@ -73,6 +73,14 @@ pub(crate) const MISHAPS: Suite =
         )
     });
 
+/// `tenure check`, on programs with mistakes, and on our own recipes and guides.
+pub(crate) const CHECK: Suite =
+    suite("check", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
+        build_typescript(t)?;
+        let pytest = tools::own_python(t)? + "/bin/pytest";
+        with_member(t, "tests/check")?.run(&pytest, "-q", args)
+    });
+
 /// Follows the guide for deployments under load.
 pub(crate) const DEPLOY: Suite = suite("own-clients/deploy", &[PYTHON, CURL], "-n 3", |t, args| {
     with_member(t, "tests/operations/deploy")?.run(

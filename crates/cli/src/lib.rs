@@ -16,6 +16,7 @@ mod compat;
 mod connection;
 mod data_dir;
 mod error;
+mod lines;
 mod output;
 mod small_server;
 mod supervise;
@@ -30,9 +31,9 @@ use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::verbs;
 use crate::commands::{
-    access, backup, call, certs, completion, config, context, counter, crash, find, gate, guard,
-    job, kv, lock, log, login, member, migrate, namespace, once, pool, queue, relay, reserve,
-    schedule, serve, service, session, simulate, status, tour, watch, znode,
+    access, backup, call, certs, check, completion, config, context, counter, crash, find, gate,
+    guard, job, kv, lock, log, login, member, migrate, namespace, once, pool, queue, relay,
+    reserve, schedule, serve, service, session, simulate, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -112,6 +113,8 @@ enum CliCommand {
     Txn(call::TxnArgs),
     /// Make any call of the HTTP API
     Call(call::CallArgs),
+    /// Find what your program does twice or loses after a fault
+    Check(check::CheckArgs),
     /// Run requests with an idempotency key once, for any HTTP service
     Gate(Box<gate::GateArgs>),
     /// Let databases refuse the writes of stale workers
@@ -139,8 +142,7 @@ enum CliCommand {
         check: bool,
     },
     /// List, add, replace and remove members
-    #[command(subcommand)]
-    Member(member::MemberCommand),
+    Member(member::MemberArgs),
     /// Finish an upgrade, once all members run the new release
     #[command(subcommand)]
     Upgrade(member::UpgradeCommand),
@@ -232,7 +234,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Run a command",
         &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool", "find"],
     ),
-    ("Protect a service", &["gate", "guard", "relay"]),
+    ("Protect a service", &["check", "gate", "guard", "relay"]),
     (
         "Share data",
         &[
@@ -273,7 +275,7 @@ Run `tenure COMMAND --help` for details.";
 
 /// Runs the command in the arguments of this process.
 pub fn main() -> ExitCode {
-    if let Some(code) = supervise::run_if_keeper() {
+    if let Some(code) = supervise::run_if_keeper().or_else(tenure_check::run_if_launched) {
         return code;
     }
     pretend_next_release_if_asked();
@@ -562,6 +564,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Migrate(args) => block_on(migrate::run(common, args)),
 
         CliCommand::Tour(args) => block_on(tour::run(*args)),
+        CliCommand::Check(args) => block_on(check::run(args)),
         CliCommand::Simulate(args) => simulate::run(args),
         CliCommand::Completion { shell } => completion::print_script(shell),
         CliCommand::Options => {

@@ -31,15 +31,17 @@ pub(crate) struct WallClock {
     ahead: Option<i64>,
     /// A jump that is not accepted yet: the new value of `ahead`, and when the jump was first seen.
     jump: Option<(i64, u64)>,
+    /// The milliseconds that `tenure check` has skipped on purpose.
+    pub(crate) skipped: u64,
 }
 
 impl WallClock {
     pub(crate) fn new(clock: fn() -> u64) -> Self {
-        Self { clock, ahead: None, jump: None }
+        Self { clock, ahead: None, jump: None, skipped: 0 }
     }
 
     pub(crate) fn read(&mut self, now: Millis) -> WallTime {
-        WallTime(self.follow(now.0, (self.clock)()))
+        WallTime(self.follow(now.0, (self.clock)()) + self.skipped)
     }
 
     fn follow(&mut self, now: u64, system_time: u64) -> u64 {

@@ -49,6 +49,15 @@ pub trait BackupLocation: std::fmt::Debug + Send + Sync {
     ) -> futures_util::future::BoxFuture<'_, Option<String>>;
 }
 
+/// Sees each write of a client before the log does, and can hold or drop it.
+pub trait WriteHook: std::fmt::Debug + Send + Sync {
+    fn allows(
+        &self,
+        peer: SocketAddr,
+        txn: &tenure_machine::Txn,
+    ) -> futures_util::future::BoxFuture<'static, bool>;
+}
+
 /// All settings of `tenure serve`.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -139,6 +148,8 @@ pub struct Config {
     pub fsync: bool,
     /// The member is a test server, which also runs the future ticks of schedules on request.
     pub is_test_server: bool,
+    /// Only the temporary server of `tenure check` has one. No flag or file can set it.
+    pub write_hook: Option<Arc<dyn WriteHook>>,
     /// The key history is kept for at least `history` and `history_revisions`, unless it exceeds
     /// its configured share of the memory.
     pub history: Duration,
@@ -209,6 +220,7 @@ impl Default for Config {
             cert_expiry_warning: Duration::from_secs(14 * 24 * 3600),
             fsync: true,
             is_test_server: false,
+            write_hook: None,
             history: Duration::from_secs(3600),
             history_revisions: 10_000,
             history_share_percent: 25,

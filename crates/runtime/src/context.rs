@@ -130,6 +130,7 @@ pub struct Settings {
     pub label: String,
     pub clock: fn() -> u64,
     pub is_test_server: bool,
+    pub(crate) write_hook: Option<Arc<dyn crate::config::WriteHook>>,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
     /// The listen address for peers, used once the cluster has other members.
@@ -199,6 +200,7 @@ pub fn settings(
         label: config.label.clone(),
         clock: config.clock,
         is_test_server: config.is_test_server,
+        write_hook: config.write_hook.clone(),
         client_urls: advertise::client_urls(config, address),
         peer_urls: vec![format!("{peer_scheme}://{own_peer}")],
         peer_listen,

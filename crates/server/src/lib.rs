@@ -26,7 +26,7 @@ mod toy;
 pub use tenure_runtime::StartError;
 pub use tenure_runtime::config::{
     AsEtcd, AsZooKeeper, BackupLocation, Compaction, Config, HttpConfig, PlainText, PortConfig,
-    PortProtocol, TlsFiles, TlsSettings, TlsVersion, TourBody, TourHook,
+    PortProtocol, TlsFiles, TlsSettings, TlsVersion, TourBody, TourHook, WriteHook,
 };
 pub use tenure_runtime::driver::disk_fs::DirectoryError;
 pub use tenure_runtime::driver::event_loop::DriverExit;

@@ -21,7 +21,7 @@ use tenure_runtime::context::{Context, propose_limits, settings};
 use tenure_runtime::driver::crash_loop::CrashLoopGuard;
 use tenure_runtime::driver::disk_fs::FsDisk;
 use tenure_runtime::driver::event_loop::{Driver, DriverExit, PeerTransport};
-use tenure_runtime::driver::handle::View;
+use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::limits::memory_budget::ConnectionBudget;
 use tenure_runtime::listener::ListenerTls;
 use tenure_runtime::peers::invite::{inherit_restrictions, inherit_restrictions_of_list};
@@ -330,6 +330,11 @@ impl Server {
                 .map_err(|status| problem::error_of(&status).into_owned())
                 .boxed()
         }
+    }
+
+    /// Lets the time of a single member jump, so that leases and delays end. Sessions do not.
+    pub async fn skip_time(&self, time: Duration) -> Result<(), RequestError> {
+        self.driver.handle.skip_time(time).await
     }
 
     /// Waits until this member has joined, follows a leader, and uses the same cluster version as

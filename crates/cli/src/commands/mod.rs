@@ -5,6 +5,7 @@ pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod call;
 pub(crate) mod certs;
+pub(crate) mod check;
 pub(crate) mod completion;
 pub(crate) mod config;
 pub(crate) mod context;

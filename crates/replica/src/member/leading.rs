@@ -116,6 +116,10 @@ impl LeaderState {
         self.rejoined_at = now;
     }
 
+    pub(super) fn skip_time(&mut self, ms: u64) {
+        self.base = self.base.plus(ms);
+    }
+
     fn time(&self, clock: &Clock) -> LogTime {
         self.base.plus(clock.elapsed - self.since)
     }

@@ -360,6 +360,13 @@ impl<D: Disk> Member<D> {
         self.clock.wall = wall;
     }
 
+    /// Lets a leader's log time jump, for `tenure check`. Sessions keep their deadlines.
+    pub fn skip_time(&mut self, ms: u64) {
+        if let Some(lead) = &mut self.lead {
+            lead.skip_time(ms);
+        }
+    }
+
     // Requests from callers.
 
     /// Accepts a transaction for the next poll, and returns a ticket that identifies its reply. A

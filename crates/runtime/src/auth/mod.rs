@@ -205,6 +205,7 @@ impl Context {
             self.metrics.client_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         }
         self.handle.audit_entry.clone_from(&call.audit_entry);
+        self.handle.write_hook = self.settings.write_hook.clone().zip(call.peer).map(Arc::new);
         self.peer = call.peer;
         self.budget = call.budget.clone();
 
@@ -236,10 +237,8 @@ impl Context {
                 return Err(AuthError::RemoteCaller);
             }
             self.admit_without_access_control(call);
-            // Even now, ACLs keep znodes from a backup of anyone but the member's own user.
-            if matches!(required_access(path), Some(RequiredAccess::Read(Kind::Backups)))
-                && self.has_admin_token(call)
-            {
+            // Even now, ACLs keep znodes from anyone but the member's own user.
+            if self.has_admin_token(call) {
                 self.handle.principal = Principal::Member;
             }
             return Ok(self);

@@ -4,10 +4,12 @@
 //! about the member with a query: a function that runs on the driver's thread.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tenure_machine::{
     Counts, FinishedRecord, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory,
     NameHash, NamespaceId, PrincipalRef, QueueStats, Range, RangeReply, Record, Rejection, Reply,
@@ -19,6 +21,7 @@ use tenure_replica::{
 use tokio::sync::oneshot;
 
 use crate::audit::AuditEntry;
+use crate::config::WriteHook;
 use crate::driver::disk_fs::FsDisk;
 use crate::driver::event_loop::{DriverEvent, DriverLoop};
 #[cfg(test)]
@@ -349,6 +352,8 @@ pub struct Handle {
     pub principal: Principal,
     /// The current call's audit log entry, if it has one. It gets the outcome of each write.
     pub audit_entry: Option<Arc<AuditEntry>>,
+    /// The server's write hook, if it has one, with the address of the current caller.
+    pub(crate) write_hook: Option<Arc<(Arc<dyn WriteHook>, SocketAddr)>>,
 }
 
 impl std::ops::Deref for Handle {
@@ -412,7 +417,25 @@ impl Handle {
 
 impl Handle {
     pub(crate) fn new(shared: DriverShared) -> Self {
-        Self { shared: Arc::new(shared), principal: Principal::default(), audit_entry: None }
+        Self {
+            shared: Arc::new(shared),
+            principal: Principal::default(),
+            audit_entry: None,
+            write_hook: None,
+        }
+    }
+
+    /// The write hook's decision on a request, if it has to make one.
+    fn ask_write_hook(&self, request: &Request) -> Option<BoxFuture<'static, bool>> {
+        let (hook, peer) = &**self.write_hook.as_ref()?;
+        let Request::Write(txn) = request else { return None };
+        Some(hook.allows(*peer, txn))
+    }
+
+    /// Lets the time of a single member jump, and waits until its state has seen that.
+    pub async fn skip_time(&self, time: Duration) -> Result<(), RequestError> {
+        self.send_waiting(DriverEvent::SkipTime(time.as_millis() as u64)).await?;
+        self.write(Txn::default()).await.map(drop)
     }
 
     fn send(&self, event: DriverEvent) -> Result<(), RequestError> {
@@ -454,6 +477,12 @@ impl Handle {
 
     /// Sends one request and waits for its reply.
     pub async fn request(&self, request: Request) -> Outcome {
+        if let Some(is_allowed) = self.ask_write_hook(&request)
+            && !is_allowed.await
+        {
+            return Err(RequestError::Stopping);
+        }
+
         let is_write = matches!(request, Request::Write(_));
         // The driver replies to every caller before it ends, unless it panicked. After a panic, a
         // write may have been applied.
@@ -590,6 +619,14 @@ impl Handle {
         queue: &Arc<ResponseQueue>,
         requests: Vec<AuditedRequest>,
     ) -> Result<(), RequestError> {
+        for (_, request, _) in &requests {
+            if let Some(is_allowed) = self.ask_write_hook(request)
+                && !is_allowed.await
+            {
+                return Err(RequestError::Stopping);
+            }
+        }
+
         let prepare = |(tag, request, entry): AuditedRequest| {
             let entry = entry.as_ref().or(self.audit_entry.as_ref());
             let caller = request.reply_to(ReplyTo::Stream(queue.clone(), tag), entry);

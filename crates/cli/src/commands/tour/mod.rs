@@ -214,7 +214,7 @@ async fn play_live(story: &'static Story, keeps_member: bool) -> CommandResult {
 
 // ---- Printing ----
 
-fn colours() -> Colours {
+pub(crate) fn colours() -> Colours {
     Colours(std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none())
 }
 

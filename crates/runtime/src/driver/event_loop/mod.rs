@@ -113,6 +113,8 @@ pub enum DriverEvent {
     Wake,
     /// The majority is lost: fail all pending writes with an unknown outcome.
     FailPendingWrites,
+    /// Lets the time jump by this many milliseconds.
+    SkipTime(u64),
     Stop,
 }
 
@@ -519,6 +521,10 @@ impl DriverLoop {
 
             DriverEvent::Wake => {}
             DriverEvent::FailPendingWrites => self.fail_pending_writes(),
+            DriverEvent::SkipTime(ms) => {
+                self.wall.skipped += ms;
+                self.member.skip_time(ms);
+            }
             DriverEvent::Stop => self.stopping = true,
         }
     }

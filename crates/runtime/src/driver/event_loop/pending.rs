@@ -24,12 +24,36 @@ use crate::record_store::{Admission, TRIES_MAX};
 impl DriverLoop {
     pub(super) fn request(&mut self, request: Request, principal: &Principal, caller: ReplyTo) {
         match request {
-            Request::Write(txn) => self.write(txn, caller, 0),
+            Request::Write(txn) => match self.check_acls(&txn, principal) {
+                Ok(()) => self.write(txn, caller, 0),
+                Err(denial) => {
+                    self.responses.reply(caller, Err(RequestError::Denied(denial.into())))
+                }
+            },
             Request::Read(read, consistency) => {
                 self.read(ReadTask::Read(read, caller), consistency, principal.clone())
             }
             Request::Renew(renewals) => self.renew(renewals, principal, caller),
         }
+    }
+
+    /// Keeps a stranger from getting round the ACLs of znodes, through whichever API.
+    fn check_acls(
+        &self,
+        txn: &Txn,
+        principal: &Principal,
+    ) -> Result<(), tenure_machine::RuleError> {
+        use tenure_machine::{Call, Op};
+
+        let gains_all = match txn.then.first() {
+            Some(Op::Call(logged)) => matches!(logged.call, Call::AccessEnable(_)),
+            Some(Op::MemberAdd { .. } | Op::MemberUpdate { .. }) => true,
+            _ => false,
+        };
+        if !gains_all {
+            return Ok(());
+        }
+        self.member.machine().may_gain_all_znodes(matches!(principal, Principal::Member))
     }
 
     /// Serves a stale read at once. A linearizable read waits for the read barrier.

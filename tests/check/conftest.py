@@ -1,0 +1,1 @@
+from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
