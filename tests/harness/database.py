@@ -118,7 +118,8 @@ class Postgres(Running):
     ACCOUNT = {"user": "postgres"} if os.getuid() == 0 else {}
 
     def __init__(self):
-        self.programs = max(pathlib.Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
+        installed = max(pathlib.Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
+        self.programs = pathlib.Path(os.environ.get("TENURE_TEST_PROGRAMS", installed))
         self.directory = self.chown(pathlib.Path(tempfile.mkdtemp(prefix="tenure-test-")))
         self.data = self.directory / "data"
         self.log_file = self.directory / "log"

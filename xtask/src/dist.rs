@@ -116,13 +116,12 @@ pub(crate) const MANUAL: Suite =
 
 /// The record store with real databases.
 pub(crate) const STORE: Suite =
-    suite("store", &[PYTHON, POSTGRESQL, OPENSSL, PGBOUNCER], "-n 3", |t, args| {
-        with_member(t, "tests/faults/store")?.run(
-            &(tools::own_python(t)? + "/bin/pytest"),
-            "-q",
-            args,
-        )
-    });
+    suite("store", &[PYTHON, POSTGRESQL, OPENSSL, PGBOUNCER], "-n 3", store_tests);
+
+pub(crate) fn store_tests(t: &Runner, args: &[&str]) -> Result {
+    let pytest = tools::own_python(t)? + "/bin/pytest";
+    with_member(t, "tests/faults/store")?.run(&pytest, "-q", args)
+}
 
 pub(crate) const STORE_SAMPLE: Suite =
     STORE.needing(&[PYTHON, POSTGRESQL]).with_args("test_sample.py");

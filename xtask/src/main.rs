@@ -8,6 +8,7 @@
 mod bench;
 mod clients;
 mod consul;
+mod databases;
 mod dist;
 mod etcd;
 mod frozen;
@@ -55,10 +56,12 @@ Suites:
   zookeeper         ZooKeeper clients, and the same random requests to ZooKeeper and to Tenure
   consul            the tests of Consul's client for Go, and what Consul clients can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
+  check             `tenure check` on programs with mistakes, and on our recipes: `-k recipes`
   packages          installs each package into an empty system or project; with paths of binaries, runs all checks on them
   manual            the commands of the guides to backups, proxies and moving, as they are printed
   monitoring        the alert rules and the Grafana dashboard, with the metrics of real members
   store             the record store, on its own PostgreSQL or on the database in TENURE_TEST_STORE_URL
+  databases         the guards, the relay and the record store on the newest PostgreSQL, and on the real MySQL
   restore           destroys and restores a cluster for each way to start one
   kill-loop         kill -9 under load by the real Go client: `-rounds 50`
   cluster           three members as real processes, under network, disk and process faults:
@@ -127,7 +130,8 @@ Benchmarks:
 /// The suites that run the built programs.
 fn tests() -> Vec<Suite> {
     let groups = [
-        &[rust::TESTS, clients::PAGE][..],
+        &[rust::TESTS, clients::PAGE, clients::CHECK][..],
+        databases::ALL,
         clients::OWN,
         zookeeper::TESTS,
         &[etcd::GO_CLIENT],

@@ -49,6 +49,9 @@ pub(crate) const HAPROXY: Need = need("HAProxy", "command -v haproxy", "haproxy"
 pub(crate) const IP: Need = need("ip", "command -v ip", "iproute2");
 pub(crate) const JAVA: Need =
     need("Java and Maven", "command -v javac && command -v mvn", "default-jdk-headless maven");
+pub(crate) const MARIADB: Need =
+    need("MariaDB", "command -v mariadbd && command -v mariadb", "mariadb-server");
+pub(crate) const MICROMAMBA: Need = need("micromamba", "command -v micromamba", "");
 pub(crate) const NGINX: Need = need("nginx", "command -v nginx", "nginx-light");
 pub(crate) const NODE: Need =
     need("Node", "command -v npm && node --version | grep -E '^v(2[6-9]|[3-9][0-9])'", "")
@@ -88,7 +91,7 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     need("time", "true", ""),
     need("flock", "command -v flock", "util-linux"),
     need("jq", "command -v jq", "jq"),
-    need("MariaDB", "command -v mariadbd && command -v mariadb", "mariadb-server"),
+    MARIADB,
     OPENSSL,
     need("PgBouncer", "command -v pgbouncer", "pgbouncer"),
     need("ps", "ls /bin/ps", "procps"),

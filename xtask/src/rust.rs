@@ -16,7 +16,7 @@ type IgnoredTest = (String, String);
 /// The slow tests that the first tier has found.
 static POSTPONED: Mutex<Vec<IgnoredTest>> = Mutex::new(Vec::new());
 
-const CARGO_TEST: &str = "test --no-fail-fast --tests --";
+pub(crate) const CARGO_TEST: &str = "test --no-fail-fast --tests --";
 
 pub(crate) const FORMAT: Suite = suite("format", &[], "", |t, _| t.cargo("fmt --all --check", &[]));
 pub(crate) const TIDY: Suite = suite("tidy", &[GIT], "", |t, _| tidy::check(t, &root()));

@@ -10,7 +10,7 @@ use crate::needs::{GO, JAVA, NODE, Need, PYTHON};
 use crate::run::{Result, Runner};
 use crate::suite::{Session, Suite, suite};
 use crate::tools::{self, Install, build_go, jars, node_modules};
-use crate::{clients, consul, dist, etcd, lint, rust, zookeeper};
+use crate::{clients, consul, databases, dist, etcd, lint, rust, zookeeper};
 use std::process::ExitCode;
 
 /// The checks that need no build. They run first, so that a small mistake is reported at once.
@@ -58,6 +58,7 @@ impl Tier {
             clients::CONFORMANCE.with_args("-tier first -strict"),
             clients::HANDLERS.with_args("-seed 1 -seeds 1 -parallel 2"),
             clients::MISHAPS.with_args("--sample"),
+            clients::CHECK.with_args("-m sample"),
             clients::BILLING,
             clients::PAYOUTS,
             clients::PRICING,
@@ -86,6 +87,7 @@ impl Tier {
             &[
                 clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS),
                 clients::MISHAPS,
+                clients::CHECK.with_args("-m not(sample)"),
                 clients::DEPLOY,
                 clients::BILLING.with_args("chaos"),
                 clients::PAYOUTS.with_args("-m tests.chaos"),
@@ -100,6 +102,7 @@ impl Tier {
             ],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[dist::STORE.with_args("-n 3 --ignore=test_sample.py")],
+            databases::ALL,
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK, dist::MANUAL],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];

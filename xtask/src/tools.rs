@@ -270,6 +270,15 @@ fn python(t: &Runner, name: &str, packages: &str) -> Result<String> {
     })
 }
 
+/// The programs of packages from conda-forge, which has releases that Debian lacks.
+pub(crate) fn conda_programs(t: &Runner, name: &str, packages: &str) -> Result<String> {
+    let directory = installed(&format!("target/tools/{name}"), packages, |directory| {
+        let words = format!("create --quiet --yes --channel conda-forge {packages} --prefix");
+        t.plain().run("micromamba", &words, &[&format!("{directory}/env")])
+    })?;
+    Ok(directory + "/env/bin")
+}
+
 /// Runs pip for a virtual environment. All share one pip, because each copy takes seconds to
 /// install.
 pub(crate) fn pip(t: &Runner, environment: &str, words: &str, more: &[&str]) -> Result {

@@ -295,9 +295,14 @@ fn validate(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), Ap
     let schema = value(schema).map_err(|error| {
         invalid_field("schema", format!("the schema is not valid JSON: {error}"))
     })?;
-    let schema = Schema::read(&schema).map_err(|violation| {
-        violation_error("schema", "this JSON Schema cannot be used:", violation)
-    })?;
+    let unusable =
+        |violation| violation_error("schema", "this JSON Schema cannot be used:", violation);
+    let mut schema = Schema::read(&schema).map_err(unusable)?;
+
+    // A schema that is already stored keeps working.
+    if let Some(violation) = schema.ignored_keyword.take().filter(|_| field == "schema") {
+        return Err(unusable(violation));
+    }
 
     let Some(content) = content else { return Ok(()) };
     let content = value(content).map_err(|error| {

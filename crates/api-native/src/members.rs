@@ -404,6 +404,12 @@ async fn token(
     context: Context,
     request: v1::MemberTokenRequest,
 ) -> Result<v1::MemberTokenReply, ApiError> {
+    let may_join = crate::sessions::query(&context, Consistency::Linearizable, |view| {
+        view.machine
+            .may_gain_all_znodes(matches!(view.principal, tenure_machine::PrincipalRef::Member))
+    });
+    may_join.await?.map_err(crate::to_error)?;
+
     let record = record(&context, request.id).await?;
     if record.has_registered() {
         return Err(crate::invalid_field(

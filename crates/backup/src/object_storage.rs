@@ -11,6 +11,7 @@
 //! damage from a wrong key.
 
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -117,6 +118,8 @@ pub type FaultHook = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 #[derive(Clone)]
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
+    /// The same bucket for uploads without a checksum, and whether the last upload needed that.
+    without_checksum: Option<(Arc<dyn ObjectStore>, Arc<AtomicBool>)>,
     location: Arc<str>,
     key: Option<Key>,
     /// For a directory: its device and inode when it was opened.
@@ -144,12 +147,17 @@ impl Store {
             Error::Setting(format!("cannot use {location}: {error}"))
         };
 
+        let mut without_checksum = None;
         let (objects, location): (Arc<dyn ObjectStore>, String) = match location.split_once("://") {
             Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                let s3 = crate::s3::open(bucket).map_err(|error| invalid(&error))?;
                 let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
-                (Arc::new(PrefixStore::new(s3, prefix)), location.trim_end_matches('/').to_owned())
+                let [checked, plain] =
+                    crate::s3::open(bucket).map_err(|error| invalid(&error))?.map(|s3| {
+                        Arc::new(PrefixStore::new(s3, prefix.clone())) as Arc<dyn ObjectStore>
+                    });
+                without_checksum = Some((plain, Arc::default()));
+                (checked, location.trim_end_matches('/').to_owned())
             }
             Some(_) => return Err(invalid(&"specify a directory, or s3://BUCKET/PREFIX")),
             None => {
@@ -169,6 +177,7 @@ impl Store {
         let root = if Self::is_url(&location) { None } else { inode_of(&location) };
         Ok(Self {
             objects,
+            without_checksum,
             location: location.into(),
             key,
             root,
@@ -218,7 +227,7 @@ impl Store {
         let timeout = if content.len() <= SMALL_BYTES { SMALL_TIMEOUT } else { TIMEOUT };
         let path = Path::from(name);
         let object = Bytes::from(self.seal(name, content)?);
-        let put = || self.objects.put(&path, object.clone().into());
+        let put = || self.upload(&path, &object);
         let pause = HEDGE_AFTER * (1 + (content.len() >> 20) as u32);
 
         // A slow request to S3 usually has a bad connection or server. The first one continues, in
@@ -234,6 +243,27 @@ impl Store {
             }
         };
         self.run("write", name, timeout, hedged).await.map(drop)
+    }
+
+    /// Uploads with or without a checksum, whichever the store accepts.
+    async fn upload(&self, path: &Path, object: &Bytes) -> object_store::Result<()> {
+        let put =
+            async |store: &dyn ObjectStore| store.put(path, object.clone().into()).await.map(drop);
+        let Some((plain, needs_plain)) = &self.without_checksum else {
+            return put(&*self.objects).await;
+        };
+
+        let was_plain = needs_plain.load(Ordering::Relaxed);
+        let [first, second] =
+            if was_plain { [plain, &self.objects] } else { [&self.objects, plain] };
+        match put(&**first).await {
+            Err(error) if !crate::s3::is_connection_error(&error) => {
+                put(&**second).await.map_err(|_| error)?;
+                needs_plain.store(!was_plain, Ordering::Relaxed);
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Reads and checks an object.

@@ -189,10 +189,8 @@ pub(crate) fn names_or_lines(arguments: Vec<String>) -> Result<Vec<String>, Fail
         return Ok(arguments);
     }
 
-    let text = read_text("-".as_ref())?;
-    // Joined files have a byte order mark at the start of each.
-    let lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}').trim());
-    let names: Vec<_> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
+    let lines = crate::lines::Lines::from_standard_input()?;
+    let names = Vec::from_iter(lines.iter().map(|line| line.trim().to_owned()));
     if names.is_empty() {
         return Err(Failure::usage("standard input is empty: expected one name on each line"));
     }

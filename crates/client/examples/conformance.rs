@@ -68,6 +68,8 @@ struct Worker {
 
 struct Driver {
     client: Client,
+    /// The client of the bulk calls with a timeout. It connects before responses are lost.
+    bulk_client: std::sync::OnceLock<Client>,
     made: Mutex<HashMap<String, Handle>>,
 }
 
@@ -75,8 +77,11 @@ struct Driver {
 async fn main() -> Result<(), Failure> {
     opentelemetry::global::set_tracer_provider(SdkTracerProvider::builder().build());
     tracing::subscriber::set_global_default(WarningLog)?;
-    let driver =
-        Arc::new(Driver { client: client(ClientOptions::default())?, made: Mutex::default() });
+    let driver = Arc::new(Driver {
+        client: client(ClientOptions::default())?,
+        bulk_client: Default::default(),
+        made: Mutex::default(),
+    });
     // This thread only reads input; the calls run on tokio's threads.
     for line in std::io::stdin().lines() {
         let call: Value = serde_json::from_str(&line?)?;
@@ -524,6 +529,27 @@ impl Driver {
                     "value": record.value_str(),
                     "revision": record.mod_revision,
                 }))
+            }
+            "enqueue.many" => {
+                let has_timeout = args["timeout_ms"].is_u64();
+                let client = if has_timeout {
+                    self.bulk_client.get_or_init(|| client)
+                } else {
+                    &self.client
+                };
+                let jobs = (0..number("count")).map(|number| NewJob::new(number.to_string()));
+
+                let outcomes = match client.queue(text("queue")).enqueue_many(jobs).await {
+                    Ok(added) => {
+                        added.into_iter().map(tenure_client::EnqueueOutcome::Enqueued).collect()
+                    }
+                    Err(stopped) => stopped.outcomes,
+                };
+                let count = |wanted| outcomes.iter().filter(|outcome| **outcome == wanted).count();
+                let unknown = count(tenure_client::EnqueueOutcome::Unknown);
+                let not_enqueued = count(tenure_client::EnqueueOutcome::NotEnqueued);
+                let enqueued = outcomes.len() - unknown - not_enqueued;
+                Ok(json!({"enqueued": enqueued, "unknown": unknown, "not_enqueued": not_enqueued}))
             }
             "enqueue.options" => {
                 Ok(json!({"id": client.queue(text("queue")).enqueue(job_of(args)?).await?.id}))

@@ -3,7 +3,7 @@
 -- installed version. Each change of this script needs a higher one.
 do $pack$
 declare
-  own_version constant int := 2;
+  own_version constant int := 3;
   own_schema constant oid := to_regnamespace(quote_ident(current_schema()));
   own_path constant text := pg_catalog.format('search_path=%I, pg_temp', coalesce(current_schema(), ''));
   old_timeout constant text := current_setting('lock_timeout');

@@ -17,8 +17,8 @@
 -- A protected table needs its fence for each row that changes, also through a view or a cascading
 -- foreign key, and for `truncate`. Its writers must be able to select from tenure_fence. After you
 -- attach a partition, call tenure_protect again, or a `truncate` of that partition passes. Tables
--- that others inherit from cannot be protected. To load only the data of a dump, use
--- `--disable-triggers`, or remove the protection first.
+-- that others inherit from cannot be protected, and a later child is not. To load only the data of a
+-- dump, use `--disable-triggers`, or remove the protection first.
 --
 -- Some proxies send each `select` to a replica. A write can call the fence itself:
 --   update stock set left_over = 4 where id = 7 and tenure_fence('reports/nightly', 34) = 34;
@@ -227,6 +227,14 @@ begin
   return new;
 end $$, 'GUARD_SCHEMA', quote_ident(current_schema()::text)));
 
+-- In these releases, a statement trigger misses the rows of a `merge` if a `with` clause makes the
+-- same kind of change to no row.
+create or replace function tenure_needs_row_trigger() returns boolean language sql stable as $$
+  select pg_catalog.current_setting('server_version_num')::int between first and last
+  from (values (150000, 150015), (160000, 160011), (170000, 170007), (180000, 180001)) as releases (first, last)
+  order by 1 desc limit 1
+$$;
+
 create or replace function tenure_protect(target regclass, resource text) returns void
 language plpgsql set lock_timeout = '5s' as $$
 declare
@@ -263,6 +271,13 @@ begin
     -- would pass by the other three.
     execute format('create or replace trigger tenure_protect after delete on %s referencing old table as changed_rows
       for each row when (false) execute function tenure_require_fence(%L)', $1, $2);
+
+    if tenure_needs_row_trigger() then
+      execute format('create or replace trigger tenure_protect_row before insert or update or delete on %s
+        for each row execute function tenure_require_fence(%L)', $1, $2);
+    elsif exists (select from pg_trigger where tgrelid = $1 and tgname = 'tenure_protect_row') then
+      execute format('drop trigger tenure_protect_row on %s', $1);
+    end if;
   end if;
 
   for part in select $1 union select relid from pg_partition_tree($1) loop
@@ -280,7 +295,7 @@ begin
   for part in select $1 union all select relid from pg_partition_tree($1) where level > 0 loop
     execute format('drop trigger if exists tenure_protect on %1$s;
       drop trigger if exists tenure_protect_insert on %1$s; drop trigger if exists tenure_protect_update on %1$s;
-      drop trigger if exists tenure_protect_delete on %1$s;
+      drop trigger if exists tenure_protect_delete on %1$s; drop trigger if exists tenure_protect_row on %1$s;
       drop trigger if exists tenure_protect_truncate on %1$s', part);
   end loop;
 end $$;
@@ -329,6 +344,15 @@ execute pg_catalog.format('alter function tenure_fence set search_path = %1$I, p
   alter function tenure_protect set search_path = %1$I, pg_temp;
   alter function tenure_reset set search_path = %1$I, pg_temp;
   alter function tenure_bypass set search_path = %1$I, pg_temp', current_schema());
+
+-- Tables that version 2 has protected lack the row trigger.
+if installed_version = 2 and tenure_needs_row_trigger() then
+  execute coalesce((select string_agg(pg_catalog.format(
+      'create or replace trigger tenure_protect_row before insert or update or delete on %s
+        for each row execute function tenure_require_fence(%L);', tgrelid::regclass,
+      convert_from(substring(tgargs for length(tgargs) - 1), getdatabaseencoding())), ' ')
+    from pg_trigger where tgname = 'tenure_protect_update' and tgfoid = to_regproc('tenure_require_fence')), '');
+end if;
 
 create or replace function tenure_changed(changed bigint) returns bigint language plpgsql as $$
 begin

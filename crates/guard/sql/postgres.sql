@@ -1,4 +1,4 @@
--- Tenure guards for PostgreSQL 14 or later, version 2.
+-- Tenure guards for PostgreSQL 14 or later, version 3.
 --
 -- Install with `tenure guard sql postgres | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"`. Installing
 -- again upgrades older guards, and keeps their rows. The objects go to the first schema of the

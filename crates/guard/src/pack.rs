@@ -116,11 +116,11 @@ mod tests {
         let statements = lines.filter(|line| !line.starts_with("--")).flat_map(str::bytes);
         let digest = statements.fold(0_u32, |sum, byte| sum.wrapping_mul(31) ^ u32::from(byte));
 
-        let (version, expected) = (2, 2_029_398_778);
-        assert_eq!(digest, expected, "raise the version in all scripts, and then both numbers");
-        for (script, stored) in scripts.iter().zip([":= N;", "version N'", "version_N as select N"])
+        assert_eq!(digest, 2_029_398_778, "raise the changed script's version, and both numbers");
+        for (script, version) in
+            scripts.iter().zip([":= 3;", "version 2'", "version_2 as select 2"])
         {
-            assert!(script.contains(&stored.replace('N', &version.to_string())), "{stored}");
+            assert!(script.contains(version), "{version}");
         }
     }
 

@@ -20,6 +20,7 @@
 //! validate nothing: use `pattern`. Patterns support neither look-around nor backreferences.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod keywords;
 mod pattern;
 mod read;
 mod run;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Number, Value};
 
-use crate::Violation;
 use crate::pattern::{self, Pattern};
 use crate::run::{self, order};
+use crate::{Violation, keywords};
 
 /// The maximum length of a URI, because each reference is compared with the URIs of all resources.
 const URI_MAX: usize = 1_024;
@@ -20,6 +20,8 @@ pub(crate) type Id = usize;
 pub struct Schema<'s> {
     /// The rules of each subschema. `unevaluatedItems` and `unevaluatedProperties` rules come last.
     pub(crate) rules: Vec<Vec<Rule<'s>>>,
+    /// The first keyword that looks like a rule, but has no effect. The standard allows those.
+    pub ignored_keyword: Option<Violation>,
 }
 
 /// A schema with its own URI (`$id`), which may contain subschemas.
@@ -105,6 +107,7 @@ impl<'s> Schema<'s> {
             references: Vec::new(),
             dynamic: BTreeSet::new(),
             pattern_budget: pattern::INSTRUCTIONS_MAX,
+            ignored_keyword: None,
         };
         reader.node(schema, 0, "")?;
         // Resolve references last, once the whole schema has been read.
@@ -117,7 +120,7 @@ impl<'s> Schema<'s> {
                 matches!(rule, Rule::UnevaluatedItems(_) | Rule::UnevaluatedProperties(_))
             });
         }
-        Ok(Self { rules: reader.rules })
+        Ok(Self { rules: reader.rules, ignored_keyword: reader.ignored_keyword })
     }
 }
 
@@ -145,6 +148,7 @@ struct SchemaCompiler<'s> {
     dynamic: BTreeSet<&'s str>,
     /// The remaining instruction budget for patterns.
     pattern_budget: usize,
+    ignored_keyword: Option<Violation>,
 }
 
 /// The keywords of one schema.
@@ -250,6 +254,11 @@ impl<'s> SchemaCompiler<'s> {
         let mut rules = Vec::new();
         for (name, value) in keywords.all {
             let at = &child_pointer(keywords.at, name);
+            if self.ignored_keyword.is_none() {
+                let problem = keywords::why_ignored(name, keywords.all);
+                self.ignored_keyword = problem.map(|problem| violation(at, problem));
+            }
+
             match name.as_str() {
                 // References are resolved at the end, when all their targets are known.
                 "$ref" | "$dynamicRef" => {

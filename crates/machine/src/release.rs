@@ -111,6 +111,8 @@ features! {
         ResultDeletion,
         /// `RETRY` repeats an unknown outcome only for a limited time.
         RetryPeriod,
+        /// A setting can get its schema before its first version.
+        SchemaFirst,
         /// A new step is refused under a lock of its handler.
         StepsUnderLocks,
         /// A queue can limit the rate of each tenant.

@@ -24,23 +24,27 @@ use self::proxy::ProxyConnector;
 
 /// A client for a bucket. Endpoint, region and credentials come from the `AWS_*` variables, or
 /// from the role of the machine or the pod.
-pub(crate) fn open(bucket: &str) -> Result<AmazonS3, String> {
+///
+/// A bucket with Object Lock refuses an upload without a checksum, and some other stores refuse one
+/// that has it. So the second client is the same, but sends none.
+pub(crate) fn open(bucket: &str) -> Result<[AmazonS3; 2], String> {
     // Callers retry too, and report the reason meanwhile.
     let retry = RetryConfig {
         max_retries: 3,
         retry_timeout: Duration::from_secs(20),
         ..RetryConfig::default()
     };
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
-
-    // A bucket with Object Lock refuses an upload without a checksum.
-    if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
-        builder = builder.with_checksum_algorithm(Checksum::SHA256);
-    }
+    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
 
     // Not every compatible store can delete many objects in one request.
-    let builder = builder.with_disable_bulk_delete(true).with_http_connector(Http::new()?);
-    builder.build().map_err(|error| error.to_string())
+    let plain = builder.with_disable_bulk_delete(true).with_http_connector(Http::new()?);
+    let checked = match plain.get_config_value(&AmazonS3ConfigKey::Checksum) {
+        None => plain.clone().with_checksum_algorithm(Checksum::SHA256),
+        Some(_) => plain.clone(),
+    };
+
+    let build = |builder: AmazonS3Builder| builder.build().map_err(|error| error.to_string());
+    Ok([build(checked)?, build(plain)?])
 }
 
 /// What a failed connection should say about the proxy.

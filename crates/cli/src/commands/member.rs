@@ -19,7 +19,7 @@ use tenure_wire::tenure::v1::{self, Member};
 
 use crate::common::operands;
 use crate::common::quoted;
-use crate::connection::{CommonArgs, command_prefix};
+use crate::connection::{AsMember, CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
 use crate::output::{
     LimitArg, list, record_response, replace_response, report_limit, show, show_fields,
@@ -29,8 +29,16 @@ use crate::output::{
 /// that the server waits for a change to complete.
 const SERVER_WAIT: Duration = Duration::from_secs(6);
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct MemberArgs {
+    #[command(subcommand)]
+    command: MemberCommand,
+    #[command(flatten)]
+    as_member: AsMember,
+}
+
 #[derive(Debug, Subcommand)]
-pub(crate) enum MemberCommand {
+enum MemberCommand {
     /// List the members, as one of them sees the others
     List(LimitArg),
     /// Show a member
@@ -125,8 +133,9 @@ pub(crate) enum MemberCommand {
 }
 
 /// Runs a subcommand of `tenure member`.
-pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandResult {
-    match command {
+pub(crate) async fn run(common: &CommonArgs, args: MemberArgs) -> CommandResult {
+    let common = &args.as_member.apply(common)?;
+    match args.command {
         MemberCommand::List(LimitArg { limit }) => list_members(common, limit).await,
         MemberCommand::Get { member } => {
             let member = find(common, &member).await?;

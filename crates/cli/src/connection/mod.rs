@@ -462,8 +462,8 @@ static WITHHELD_LOGIN_HINT: OnceLock<String> = OnceLock::new();
 pub(crate) struct AsMember {
     /// Act as the member with this data directory, without a login
     ///
-    /// Use this when you are locked out, or to back up znodes that ACLs protect. The member must be
-    /// running on this machine.
+    /// Use this when you are locked out, or if ACLs protect znodes and access control is off. The
+    /// member must be running on this machine.
     #[arg(long, value_name = "DIR", global = true)]
     data_dir: Option<PathBuf>,
 }

@@ -568,3 +568,65 @@ fn bad_input_over_http_changes_nothing() {
     );
     assert_eq!(server.get("/v1/configs:history?key=a/b").status, 404);
 }
+
+#[test]
+fn a_schema_can_come_first_and_is_refused_for_a_keyword_that_checks_nothing() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+
+    let slip = tenure(at, &["config", "set-schema", "margin", r#"{"max": 100}"#]);
+    ok(at, &["config", "set-schema", "margin", r#"{"maximum": 100}"#]);
+
+    assert!(slip.code == 64 && slip.err.contains("`maximum`"), "{slip:?}");
+    assert_eq!(tenure(at, &["config", "get", "margin"]).code, 19);
+    assert_eq!(tenure(at, &["config", "put", "margin", "2000"]).code, 64);
+    assert_eq!(json(at, &["config", "put", "margin", "20", "--if-absent"])["version"], "1");
+}
+
+#[test]
+fn a_large_schema_fits_without_its_white_space() {
+    let server = Server::start(&[]);
+    let schema = format!(r#"{{"maximum": {}100}}"#, " ".repeat(70_000));
+
+    ok(&server.address, &["config", "set-schema", "margin", &schema]);
+
+    assert_eq!(ok(&server.address, &["config", "get", "margin", "--schema"]), r#"{"maximum":100}"#);
+}
+
+#[test]
+fn the_name_of_a_file_is_published_only_as_its_hint_shows() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let file = server.directory.path().join("limits.yaml").display().to_string();
+    std::fs::write(&file, "uploads: 10").unwrap();
+
+    for content in [file.clone(), format!("@{file}")] {
+        let refusal = tenure(at, &["config", "put", "limits", &content]);
+        assert!(refusal.code == 64 && refusal.err.contains("--file"), "{refusal:?}");
+    }
+
+    ok(at, &["config", "put", "limits", "--file", &file]);
+    assert_eq!(ok(at, &["config", "get", "limits"]), "uploads: 10");
+    assert_eq!(tenure_with_input(at, &["config", "put", "limits", "-"], &file).code, 0);
+    assert_eq!(ok(at, &["config", "get", "limits"]), file);
+}
+
+#[test]
+fn a_file_that_no_reader_could_use_is_refused_unless_its_media_type_says_so() {
+    let server = Server::start(&[]);
+
+    for (name, content, media_type) in [
+        ("banner.txt", &b"Gr\xfc\xdfe"[..], "application/octet-stream"),
+        ("utf16.txt", b"a\0b\0", "application/octet-stream"),
+        ("hosts.json", br#"["north", "south",]"#, "text/plain"),
+    ] {
+        let file = server.directory.path().join(name).display().to_string();
+        std::fs::write(&file, content).unwrap();
+        let put = ["config", "put", "setting", "--file", &file];
+
+        let refusal = tenure(&server.address, &put);
+
+        assert!(refusal.code == 64 && refusal.err.contains(media_type), "{refusal:?}");
+        ok(&server.address, &[&put[..], &["--media-type", media_type]].concat());
+    }
+}

@@ -1,8 +1,15 @@
 //! Many jobs in one command: `queue put --lines`, and the list of the jobs of all queues.
 
 use std::fmt::Write as _;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::process::{Child, Stdio};
 
-use crate::common::{CommandOutput, Server, json, ok, tenure_with_input};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::common::{
+    CommandOutput, Server, json, ok, run, tenure_with_default_signals, tenure_with_input,
+};
+use crate::supervise::tenure_at;
 
 fn put(server: &Server, flags: &[&str], lines: &str) -> CommandOutput {
     tenure_with_input(
@@ -38,6 +45,7 @@ fn a_repeat_with_a_key_adds_no_job_twice() {
 
     let changed = put(&server, &["--key", "news"], "to someone else\n");
     assert_eq!((changed.code, changed.out.as_str()), (15, "not-enqueued\n"));
+    assert!(changed.err.contains("would add its earlier lines again"), "{}", changed.err);
     assert_eq!(json(&server.address, &["queue", "list"])["queues"][0]["ready"], "250");
 }
 
@@ -45,7 +53,7 @@ fn a_repeat_with_a_key_adds_no_job_twice() {
 fn a_file_from_any_editor_gives_the_same_jobs() {
     let server = Server::start(&[]);
 
-    let done = put(&server, &[], "\u{feff}ada\r\n\r\nada\rbob \n  \n");
+    let done = put(&server, &[], "\u{feff}ada\r\n\r\n\u{feff}ada\r\nbob \n  \n");
 
     assert_eq!(done.code, 0, "{}", done.err);
     let receive = ["call", "queues:receive", r#"{"queues": ["mail"], "max": 10}"#];
@@ -63,6 +71,97 @@ fn a_refusal_says_what_has_become_of_each_line() {
     let outcomes: Vec<_> = done.out.lines().map(|line| line == "not-enqueued").collect();
     assert_eq!(outcomes, [&[false; 100][..], &[true; 150]].concat());
     assert!(done.code != 0 && done.err.contains("repeat the command"), "{}", done.err);
+}
+
+/// The key that a hint tells the user to add.
+fn hinted_key(errors: &str) -> &str {
+    let (_, rest) = errors.rsplit_once("--key").unwrap();
+    rest.trim_start().split([':', '\n']).next().unwrap()
+}
+
+#[test]
+fn following_the_hint_of_a_list_without_a_key_adds_each_missing_line_once() {
+    let server = Server::start(&[]);
+    ok(&server.address, &["queue", "configure", "mail", "--jobs-max", "150"]);
+    let stopped = put(&server, &["-o", "json"], &numbered_lines(250));
+    ok(&server.address, &["queue", "configure", "mail", "--jobs-max", "0"]);
+
+    let repeat = put(&server, &["--key", hinted_key(&stopped.err)], &numbered_lines(250));
+
+    let report: serde_json::Value = serde_json::from_str(&stopped.out).unwrap();
+    assert_eq!(report["jobs"][249]["status"], "not-enqueued");
+    assert_eq!((repeat.code, repeat.out.matches("duplicate").count()), (0, 100));
+    assert_eq!(json(&server.address, &["queue", "list"])["queues"][0]["ready"], "250");
+}
+
+fn start_with_open_input(server: &Server) -> Child {
+    let mut command = tenure_with_default_signals();
+    command.args(["queue", "put", "mail", "--lines", "--endpoints", &server.address]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+fn terminate(child: &Child) {
+    kill_process(Pid::from_child(child), Signal::TERM).unwrap();
+}
+
+#[test]
+fn after_a_signal_every_added_job_has_been_reported() {
+    let server = Server::start(&[]);
+    let mut child = start_with_open_input(&server);
+    child.stdin.take().unwrap().write_all(numbered_lines(100_000).as_bytes()).unwrap();
+
+    // The command cannot finish while its output is not read.
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    terminate(&child);
+    let output = child.wait_with_output().unwrap();
+
+    let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+    let count = |word: &str| out.lines().filter(|line| *line == word).count();
+    let (added, unknown) = (100_000 - count("not-enqueued") - count("unknown"), count("unknown"));
+    let ready = &json(&server.address, &["queue", "list"])["queues"][0]["ready"];
+    assert!((added..=added + unknown).contains(&ready.as_str().unwrap().parse().unwrap()));
+    assert_eq!((output.status.code(), out.lines().count()), (Some(143), 100_000));
+    assert!(err.contains(&format!("enqueued {added} of 100000")), "{err}");
+}
+
+#[test]
+fn an_open_pipe_is_explained_and_is_no_success() {
+    let server = Server::start(&[]);
+    let mut child = start_with_open_input(&server);
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(b"a\nb\n").unwrap();
+
+    let mut errors = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(errors.next().unwrap().contains("waiting for the end of standard input"));
+    terminate(&child);
+
+    assert_eq!(child.wait().unwrap().code(), Some(143));
+    assert!(errors.next().unwrap().contains("no job was added"));
+}
+
+#[test]
+fn a_closed_output_does_not_end_the_list() {
+    let server = Server::start(&[]);
+    let mut child = start_with_open_input(&server);
+
+    drop(child.stdout.take());
+    child.stdin.take().unwrap().write_all(numbered_lines(250).as_bytes()).unwrap();
+
+    assert!(child.wait().unwrap().success());
+    assert_eq!(json(&server.address, &["queue", "list"])["queues"][0]["ready"], "250");
+}
+
+#[test]
+fn a_former_lock_holder_adds_no_list_without_a_key_of_its_own() {
+    let server = Server::start(&[]);
+    let fence = ok(&server.address, &["lock", "import", "printenv", "TENURE_FENCE"]);
+    let mut command = tenure_at(&server.address);
+    command.args(["queue", "put", "mail", "--lines"]).env("TENURE_FENCE", fence.trim());
+
+    let output = run(&mut command, "a\nb\n");
+
+    assert_eq!(String::from_utf8(output.stdout).unwrap(), "not-enqueued\nnot-enqueued\n");
+    assert!(String::from_utf8(output.stderr).unwrap().contains("no longer held"));
 }
 
 #[test]

@@ -132,3 +132,33 @@ fn an_unusable_proxy_or_bundle_is_refused_by_its_name() {
         assert!(error.contains(variable.0) && !error.contains("swordfish"), "{error}");
     }
 }
+
+#[test]
+fn a_store_that_rejects_the_checksum_gets_uploads_without_it() {
+    let server = Server::start(&[]);
+    let bucket = TcpListener::bind("127.0.0.1:0").unwrap();
+    let _backup = back_up(&server, &format!("http://{}", bucket.local_addr().unwrap()), &[]);
+
+    let mut stored = std::collections::BTreeSet::new();
+    while stored.len() < 2 {
+        let mut connection = accept(&bucket);
+        let head = read_head(&connection).unwrap_or_default();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = (&connection).take(length.map_or(0, |length| length.parse().unwrap()));
+        let _ = io::copy(&mut body, &mut io::sink());
+
+        let empty =
+            |status| format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+        let response = match head.split(' ').next() {
+            Some("put") if head.contains("x-amz-checksum") => empty("400 Bad Request"),
+            Some("put") => {
+                stored.insert(head.lines().next().unwrap().to_owned());
+                empty("200 OK\r\netag: \"1\"")
+            }
+            _ => EMPTY_LIST.to_owned(),
+        };
+        let _ = connection.write_all(response.as_bytes());
+    }
+
+    assert!(stored.iter().all(|line| line.starts_with("put /bucket/tenure/")), "{stored:?}");
+}

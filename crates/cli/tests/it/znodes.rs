@@ -368,3 +368,33 @@ fn only_the_members_own_user_backs_up_protected_znodes_without_access_control() 
     });
     assert_eq!(znodes(&own), saved["znodes"], "{}", owner.stderr());
 }
+
+#[test]
+fn a_stranger_cannot_get_round_an_acl_through_access_control_or_a_new_member() {
+    let mut server = Server::start(&["--zookeeper=127.0.0.1:0"]);
+    let mut client =
+        ZooKeeperClient::connect(&server.logged_address("clients of ZooKeeper connect to "));
+    let data = server.directory.path().join("data").display().to_string();
+    let at = &server.address;
+    ok(at, &["user", "add", "root", "--no-password"]);
+    let add = ["member", "add", "b", "--peer", "127.0.0.1:1", "--learner"];
+    client.create_all(&["/secret"], b"hidden", SECRET, 0);
+
+    for (path, body) in [
+        ("/v1/access:enable", "{}"),
+        ("/v1/access:enable", r#"{"observe": true}"#),
+        ("/v3/auth/enable", "{}"),
+        ("/v3/cluster/member/add", r#"{"peerURLs": ["http://127.0.0.1:1"], "isLearner": true}"#),
+    ] {
+        assert_eq!(server.post(path, body).status, 403, "{path}");
+    }
+    let refusal = tenure(at, &add);
+    assert!(refusal.code == 77 && refusal.err.contains("--data-dir DIR"), "{refusal:?}");
+
+    let id = json(at, &[&add[..], &["--data-dir", &data]].concat())["member"]["id"].clone();
+    for call in ["members:token", "members:update"] {
+        let peer = if call.ends_with("update") { r#", "peer": "127.0.0.1:2""# } else { "" };
+        assert_eq!(tenure(at, &["call", call, &format!(r#"{{"id": {id}{peer}}}"#)]).code, 77);
+    }
+    ok(at, &["access", "enable", "--data-dir", &data]);
+}

@@ -523,7 +523,7 @@ impl<T: Send + Sync + 'static> Setting<T> {
         let Some(file) = self.cache.clone() else { return };
         let changing = spawn_blocking(move || {
             if let Err(error) = change(&file) {
-                tracing::warn!(file = %file.display(), %error, "could not store the last good value");
+                tracing::warn!(file = %file.display(), "could not store the last good value: {error}");
             }
         });
 
@@ -635,6 +635,14 @@ fn magic_of(version: u64) -> &'static str {
 }
 
 fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
+    if is_foreign(file, &version.key)? {
+        return Err(io::Error::other(format!(
+            "{} is not overwritten, because it does not hold this setting's last known value. Name \
+             another file, or remove this one",
+            file.display()
+        )));
+    }
+
     let magic = magic_of(version.version);
     let mut text = format!("{magic}\n{}\n{}\n{}\n", version.version, version.revision, version.key)
         .into_bytes();
@@ -645,11 +653,37 @@ fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
     new.commit()
 }
 
+/// Whether the file exists, and is neither empty nor begins with a header for this key.
+fn is_foreign(file: &Path, key: &str) -> io::Result<bool> {
+    let all = match read_regular(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        all => all?,
+    };
+
+    let is_number = |line: &[u8]| !line.is_empty() && line.iter().all(u8::is_ascii_digit);
+    let lines: Vec<_> = all.splitn(5, |&byte| byte == b'\n').collect();
+    let is_own = matches!(lines[..], [sum, magic, version, revision, rest]
+        if sum.len() == 64
+            && [MAGIC, NO_VERSION_MAGIC].map(str::as_bytes).contains(&magic)
+            && is_number(version)
+            && is_number(revision)
+            && rest.starts_with(format!("{key}\n").as_bytes()));
+    Ok(!is_own && !all.is_empty())
+}
+
+/// Refuses a device or a pipe, which might look empty, or never end.
+fn read_regular(file: &Path) -> io::Result<Vec<u8>> {
+    if !fs::metadata(file)?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    fs::read(file)
+}
+
 /// Returns `None` if the file is missing, damaged or belongs to another key.
 fn load(file: &Path, key: &str) -> Option<ConfigVersion> {
     // The first line is the SHA-256 of the rest, in hex.
     const CHECKSUM_LINE_LEN: usize = 65;
-    let all = fs::read(file).ok()?;
+    let all = read_regular(file).ok()?;
     let (sum, text) = all.split_at_checked(CHECKSUM_LINE_LEN)?;
     if sum != format!("{}\n", hex::encode(Sha256::digest(text))).as_bytes() {
         tracing::warn!(file = %file.display(), "ignoring a stored configuration that is damaged");

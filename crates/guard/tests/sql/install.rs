@@ -33,7 +33,11 @@ tests! {
 
 /// Builds a command that runs `program` against the database at `url`.
 fn on_database<DB: TestDialect>(program: &str, arguments: &[&str], url: &str) -> Command {
-    let mut command = Command::new(program);
+    let mut command = Command::new(match program {
+        "mariadb" if crate::servers::is_real_mysql() => "mysql",
+        "mariadb-dump" if crate::servers::is_real_mysql() => "mysqldump",
+        _ => program,
+    });
     command.args(arguments);
     match DB::KIND {
         "postgres" => command.arg(url),

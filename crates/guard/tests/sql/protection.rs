@@ -8,6 +8,7 @@ use crate::{tests, wait_for};
 
 tests! {
     every_kind_of_write_needs_the_fence: postgres;
+    an_upgrade_keeps_a_merge_from_tables_that_are_already_protected: postgres;
     a_fence_that_has_ended_does_not_count: postgres;
     every_form_of_the_fence_counts: postgres;
     a_fence_for_many_rows_writes_its_own_row_once: postgres;
@@ -31,6 +32,8 @@ tests! {
 
 const FENCE: &str = "select tenure_fence('pricing', 34)";
 const WRITE: &str = "update prices set cents = cents + 1";
+const MERGE_BESIDE_EMPTY_UPDATE: &str = "with nothing as (update prices set cents = 0 where false)
+    merge into prices using (select 7 as id) s on item = id when matched then update set cents = 1";
 const CENTS: &str = "select cast(cents as text) from prices";
 const REFUSAL: &str = "is protected: run `select tenure_fence('pricing', TOKEN)` first";
 
@@ -75,6 +78,7 @@ async fn every_kind_of_write_needs_the_fence<DB: TestDialect>() {
         "insert into prices values (8, 1)",
         "insert into prices values (7, 1) on conflict (item) do update set cents = 2",
         "merge into prices using (select 7 as id) s on item = id when matched then delete",
+        MERGE_BESIDE_EMPTY_UPDATE,
         "copy prices from program 'echo 9,1' (format csv)",
         "delete from prices",
     ] {
@@ -87,6 +91,18 @@ async fn every_kind_of_write_needs_the_fence<DB: TestDialect>() {
     assert!(is_refused(&psql(&home.url, b"truncate prices")));
     line.run(&format!("begin; {FENCE}; truncate prices; commit")).await;
     assert!(line.query_column(CENTS).await.is_empty());
+}
+
+async fn an_upgrade_keeps_a_merge_from_tables_that_are_already_protected<DB: TestDialect>() {
+    let (home, mut line) = prices::<DB>().await;
+    line.run("drop trigger if exists tenure_protect_row on prices").await;
+    line.run("comment on function tenure_fence is 'Tenure guards, version 2'").await;
+
+    tenure_guard::install(&home.pool).await.unwrap();
+
+    assert_fails(&mut line, MERGE_BESIDE_EMPTY_UPDATE, REFUSAL).await;
+    line.run("select tenure_unprotect('prices')").await;
+    assert_eq!(line.run(MERGE_BESIDE_EMPTY_UPDATE).await, 1);
 }
 
 async fn a_fence_that_has_ended_does_not_count<DB: TestDialect>() {

@@ -1,4 +1,7 @@
-//! Starts PostgreSQL, MariaDB, SQLite, PgBouncer and Tenure for tests. MariaDB is used for MySQL.
+//! Starts PostgreSQL, MariaDB, SQLite, PgBouncer and Tenure for tests.
+//!
+//! The servers are those of the system, and MariaDB stands in for MySQL. `TENURE_TEST_PROGRAMS`
+//! names a directory with another release of PostgreSQL, or with the real MySQL.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -167,10 +170,17 @@ impl TestDialect for sqlx::MySql {
             let directory = directory("mysql");
             let (port, data) =
                 (reserved_port(), format!("--datadir={}", directory.join("data").display()));
-            let install = ["--auth-root-authentication-method=normal", "--skip-test-db", &data];
-            finish(program("mariadb-install-db", "mysql").args(install));
+            let mut start = program(if is_real_mysql() { "mysqld" } else { "mariadbd" }, "mysql");
+            if is_real_mysql() {
+                let install = ["--no-defaults", "--initialize-insecure", &data];
+                finish(program("mysqld", "mysql").args(install));
+                start.args(["--no-defaults", "--mysqlx=off"]);
+            } else {
+                let install = ["--auth-root-authentication-method=normal", "--skip-test-db", &data];
+                finish(program("mariadb-install-db", "mysql").args(install));
+            }
+
             // The defaults of the package would use a shared socket and pid file.
-            let mut start = program("mariadbd", "mysql");
             let own = |name: &str| format!("--{name}={}", directory.join(name).display());
             start.args([data, own("socket"), own("pid-file"), format!("--port={port}")]);
             start.args(["--bind-address=127.0.0.1", "--innodb-flush-log-at-trx-commit=0"]);
@@ -331,10 +341,8 @@ impl Drop for Server {
 /// Builds the command for a database server. Under root it runs as `user`, because database servers
 /// refuse to run as root.
 fn program(name: &str, user: &str) -> Command {
-    let path = ["/usr/sbin", "/usr/bin", "/usr/local/bin"]
-        .map(PathBuf::from)
-        .into_iter()
-        .chain(postgres_directories());
+    let system = ["/usr/sbin", "/usr/bin", "/usr/local/bin"].map(PathBuf::from);
+    let path = chosen_programs().into_iter().chain(system).chain(postgres_directories());
     let found = path.map(|directory| directory.join(name)).find(|file| file.exists());
     let found =
         found.unwrap_or_else(|| panic!("`{name}` is missing: `cargo xtask test` installs it"));
@@ -344,6 +352,14 @@ fn program(name: &str, user: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--reuid", user, "--regid", user, "--clear-groups"]).arg(found);
     command
+}
+
+fn chosen_programs() -> Option<PathBuf> {
+    std::env::var_os("TENURE_TEST_PROGRAMS").map(PathBuf::from)
+}
+
+pub(crate) fn is_real_mysql() -> bool {
+    chosen_programs().is_some_and(|directory| directory.join("mysqld").exists())
 }
 
 fn postgres_directories() -> impl Iterator<Item = PathBuf> {

@@ -282,7 +282,10 @@ impl Rule for v1::ConfigSetSchemaRequest {
 
     /// Replaces the schema of a key. An empty schema removes it.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (object_key, mut config) = commit.existing_config(&self.key)?;
+        let (object_key, config) = commit.config(&self.key);
+        let may_create = !self.schema.is_empty() && commit.m.has(Feature::SchemaFirst);
+        let new = || may_create.then(|| Config::new(commit.at, commit.m.gap));
+        let mut config = config.or_else(new).ok_or_else(|| missing(&self.key))?;
         check_no_rollout(&self.key, &config)?;
 
         let in_force = config.schema_number();

@@ -221,9 +221,7 @@ impl Machine {
     pub fn may_back_up(&self, principal: PrincipalRef<'_>) -> Result<(), RuleError> {
         self.may_read(principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""))?;
 
-        let is_verified =
-            self.access_mode() == AccessMode::On || matches!(principal, PrincipalRef::Member);
-        if is_verified || !self.objects.indexes.has_had_protected_znode {
+        if matches!(principal, PrincipalRef::Member) || !self.is_protected_only_by_acls() {
             return Ok(());
         }
 
@@ -231,6 +229,23 @@ impl Machine {
             with the permission `read backups`. On the machine of a member, you can instead add \
             `--data-dir DIR` to `tenure backup run` or `save`, with that member's directory";
         Err(RuleError::new(RuleErrorCode::Denied, reason))
+    }
+
+    /// Checks a call whose caller could read all znodes afterwards: as a user with permissions, or
+    /// through a member's copy of the data. Members check this before the log.
+    pub fn may_gain_all_znodes(&self, is_member: bool) -> Result<(), RuleError> {
+        if is_member || !self.is_protected_only_by_acls() {
+            return Ok(());
+        }
+
+        let reason = "this would reveal znodes that ACLs protect, and access control is not on. \
+            Run `tenure access enable` or `tenure member` on the machine of a member, and add \
+            `--data-dir DIR` with that member's directory";
+        Err(RuleError::new(RuleErrorCode::Denied, reason))
+    }
+
+    fn is_protected_only_by_acls(&self) -> bool {
+        self.objects.indexes.has_had_protected_znode && self.access_mode() != AccessMode::On
     }
 }
 

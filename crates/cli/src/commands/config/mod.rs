@@ -5,8 +5,6 @@
 //!
 //! [`run`](mod@run) has `tenure config run`.
 
-use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
@@ -15,10 +13,10 @@ use tenure_client::{Client, Code, ConfigEvent, Error, WatchConfig};
 use tenure_wire::tenure::v1;
 use v1::config_watch_reply::Type;
 
+use self::content::Content;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::common::{
-    BuilderExt as _, operands, parse_pair, payload, print_deleted, print_raw, print_value,
-    read_file, text_or_bytes,
+    BuilderExt as _, operands, parse_pair, print_deleted, print_raw, print_value, text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional};
@@ -27,6 +25,7 @@ use crate::output::{
     value_of,
 };
 
+mod content;
 mod run;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -172,42 +171,6 @@ async fn history(client: &Client, key: &str) -> Result<v1::ConfigHistoryReply, E
     client.read(v1::ConfigHistoryRequest { key: key.to_owned(), ..Default::default() }).await
 }
 
-/// The content to publish.
-#[derive(Debug, Args)]
-pub(crate) struct Content {
-    /// The content; `-` reads standard input
-    #[arg(required_unless_present = "file")]
-    content: Option<OsString>,
-    /// Read the content from this file
-    #[arg(long, short = 'f', value_name = "FILE", conflicts_with = "content")]
-    file: Option<PathBuf>,
-}
-
-impl Content {
-    fn read_bytes(self) -> Result<Vec<u8>, Failure> {
-        match self.file {
-            Some(file) => read_file(&file),
-            None => payload(self.content.unwrap_or_default()),
-        }
-    }
-
-    /// Text becomes UTF-8 without a byte order mark. Other bytes stay as they are.
-    fn read(self) -> Result<Vec<u8>, Failure> {
-        let bytes = self.read_bytes()?;
-        Ok(tenure_text::decode(&bytes).map_or(bytes, String::into_bytes))
-    }
-
-    /// Whether it comes from a file or a pipe, which a failed step may have left empty.
-    fn is_read(&self) -> bool {
-        self.content.as_ref().is_none_or(|content| content == "-")
-    }
-}
-
-fn is_text(media_type: &str) -> bool {
-    let kinds = ["text/", "json", "yaml", "toml", "xml"];
-    media_type.is_empty() || kinds.iter().any(|kind| media_type.contains(kind))
-}
-
 /// The version preconditions for a configuration change.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
@@ -309,7 +272,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
             candidate,
             labels,
         } => {
-            let content = if is_text(&media_type) { content.read() } else { content.read_bytes() }?;
+            let content = content.read_setting(&media_type)?;
             if content.trim_ascii().is_empty() && !allow_empty {
                 let failure = Failure::usage(format!("the content for `{key}` is empty"));
                 return Err(failure.hint("--allow-empty publishes it to every reader"));
@@ -395,14 +358,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
         }
 
         ConfigCommand::SetSchema { key, content } => {
-            let is_read = content.is_read();
-            let schema = String::from_utf8(content.read()?)
-                .map_err(|_| Failure::usage("the schema is not UTF-8"))?;
-            if is_read && schema.trim().is_empty() {
-                let failure = Failure::usage(format!("the schema for `{key}` is empty"));
-                return Err(failure.hint("to remove the schema, pass '' instead of a file"));
-            }
-
+            let schema = content.read_schema(&key)?;
             let request =
                 v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
             show_change_result("schema set", &key, client.change(request).await)

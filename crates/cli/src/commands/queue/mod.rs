@@ -137,7 +137,8 @@ pub(crate) struct EnqueueArgs {
     /// The payload; `-` reads standard input
     #[arg(required_unless_present = "lines")]
     payload: Option<OsString>,
-    /// Add a job for each line of standard input that is not blank, and print a line for each
+    /// Add a job for each line of standard input that is not blank, and print a line for each. It
+    /// begins when the input has ended
     #[arg(long, conflicts_with_all = ["payload", "merge_key"])]
     lines: bool,
     /// Idempotency key: a repeat gets the first job, even after that is done. With --lines, the

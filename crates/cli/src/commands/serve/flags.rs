@@ -495,27 +495,34 @@ pub(crate) fn merge_config_file(
     for (key, value) in table {
         let id = key.replace('-', "_");
         let flag = key.replace('_', "-");
-        if id == "config" || !known.get_arguments().any(|known| known.get_id() == &*id) {
+        let argument = known.get_arguments().find(|it| it.get_id() == &*id && id != "config");
+        let Some(argument) = argument else {
             return Err(wrong(format!("`{key}` is not a setting of `tenure serve`")));
-        }
+        };
         if is_given(serve, &id) {
             continue;
         }
 
-        let word = match value {
-            toml::Value::Boolean(false) => continue,
-            toml::Value::Boolean(true) => format!("--{flag}"),
-            toml::Value::String(text) => format!("--{flag}={text}"),
-            toml::Value::Integer(number) => format!("--{flag}={number}"),
-            other => {
-                let reason = format!(
-                    "`{flag}` must be a string, an integer or a boolean, but its type is {}",
-                    other.type_str()
-                );
-                return Err(wrong(reason));
-            }
+        let values = match value {
+            toml::Value::Array(values) if argument.get_value_delimiter().is_some() => values,
+            value => vec![value],
         };
-        all.push(word.into());
+        for value in values {
+            let word = match value {
+                toml::Value::Boolean(false) => continue,
+                toml::Value::Boolean(true) => format!("--{flag}"),
+                toml::Value::String(text) => format!("--{flag}={text}"),
+                toml::Value::Integer(number) => format!("--{flag}={number}"),
+                other => {
+                    let reason = format!(
+                        "`{flag}` must be a string, an integer or a boolean, but its type is {}",
+                        other.type_str()
+                    );
+                    return Err(wrong(reason));
+                }
+            };
+            all.push(word.into());
+        }
     }
     Ok(Some(all))
 }

@@ -441,7 +441,15 @@ impl RetryState {
 /// Whether a refusal with this code leaves the outcome of earlier attempts unknown. A server may
 /// send these codes without looking up the request id, or after it has forgotten the id.
 pub(crate) fn hides_earlier_tries(code: Code) -> bool {
-    matches!(code, Code::SessionExpired | Code::RateLimited | Code::Quota | Code::StoreUnavailable)
+    matches!(
+        code,
+        Code::SessionExpired
+            | Code::RateLimited
+            | Code::Quota
+            | Code::StoreUnavailable
+            | Code::Unauthenticated
+            | Code::Denied
+    )
 }
 
 #[cfg(test)]
