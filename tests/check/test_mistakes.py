@@ -64,7 +64,12 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("name", MISTAKES)
+SAMPLE = ["new_key", "behind_gate", "webhook", "refund_in_catch", "hasty_settle", "unfenced_report"]
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.sample] * (name in SAMPLE)) for name in MISTAKES]
+)
 def test_a_mistake_is_found(tmp_path, name):
     mistake = MISTAKES[name]
 
@@ -103,5 +108,6 @@ def test_the_example_fails_and_the_printed_command_repeats_its_story():
     assert story.strip("\n") in (ROOT / "docs/guides/check.md").read_text()
 
 
+@pytest.mark.sample
 def test_the_protected_example_passes_even_without_namespaces():
     assert report(ROOT / "examples/check", None, "protected.toml", "--no-isolation")["passed"]

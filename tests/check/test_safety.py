@@ -50,6 +50,7 @@ def temporary():
 # ---- Isolation ----
 
 
+@pytest.mark.sample
 def test_a_fixed_address_is_blocked_and_reported_although_its_error_is_swallowed(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as real:
         port = real.getsockname()[1]
@@ -72,6 +73,7 @@ def test_another_machine_is_named(tmp_path, host):
     assert f"tried to reach {host}" in done.stderr
 
 
+@pytest.mark.sample
 def test_a_unix_socket_is_hidden(temporary):
     with socket.socket(socket.AF_UNIX) as real:
         real.bind(str(temporary / "database"))
@@ -91,6 +93,7 @@ def test_the_variables_of_a_real_cluster_and_of_proxies_are_removed(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.sample
 def test_an_ordinary_user_keeps_its_id_and_gets_no_capability(tmp_path):
     test = "test $(id -u) = 1234 && grep -q 'CapEff:.0*$' /proc/self/status"
     (tmp_path / "check.toml").write_text(script(f"{test} && {CHARGE}") + KEYED)
@@ -117,6 +120,7 @@ def test_without_namespaces_nothing_runs_unless_the_flag_is_given(tmp_path):
 
 @pytest.mark.parametrize("flags", [[], ["--no-isolation"]])
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.sample
 def test_no_process_and_no_file_remains(tmp_path, temporary, flags, stop):
     marker = uuid.uuid4().hex
     daemon = "(setsid sleep 600 &); touch $SCRATCH/file $TMPDIR/file started; sleep 600"

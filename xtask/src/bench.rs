@@ -13,6 +13,12 @@ pub(crate) const BENCHMARKS: &[Suite] = &[
     suite("etcd", &[GO], "", compare_with_etcd),
     crate::etcd::UPGRADE.named("backup").with_args("-backup -duration 1m"),
     suite("costs", &[PYTHON, NODE, GO, POSTGRESQL], "", costs),
+    suite("check", &[PYTHON, NODE], "", |t, args| {
+        let (server, args) = tools::chosen_server(t, args)?;
+        let python = tools::own_python(t)? + "/bin/python";
+        crate::clients::build_typescript(t)?;
+        t.with("TENURE", &server).run(&python, "tests/benchmarks/check/run.py", args)
+    }),
     suite("records", &[], "", |t, args| measure(t, "records", args)),
     suite("waits", &[], "", |t, args| measure(t, "waits", args)),
     suite("outbox", &[PYTHON, POSTGRESQL], "", |t, args| {

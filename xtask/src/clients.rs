@@ -1,6 +1,8 @@
 //! Test suites for this repository's clients and its web page.
 
-use crate::needs::{CHROMIUM, CURL, FAKETIME, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON};
+use crate::needs::{
+    CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON, USER_NAMESPACES,
+};
 use crate::run::{Result, Runner, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
@@ -64,7 +66,7 @@ pub(crate) const TYPESCRIPT_CLIENT: Suite =
 
 /// Runs every recipe under every mishap. `--sample` runs a few, and does not wait for leases.
 pub(crate) const MISHAPS: Suite =
-    suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL, FAKETIME], "", |t, args| {
+    suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
         build_typescript(t)?;
         with_member(t, "")?.run(
             &(tools::own_python(t)? + "/bin/python"),
@@ -75,7 +77,7 @@ pub(crate) const MISHAPS: Suite =
 
 /// `tenure check`, on programs with mistakes, and on our own recipes and guides.
 pub(crate) const CHECK: Suite =
-    suite("check", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
+    suite("check", &[PYTHON, NODE, GO, POSTGRESQL, CURL, USER_NAMESPACES], "", |t, args| {
         build_typescript(t)?;
         let pytest = tools::own_python(t)? + "/bin/pytest";
         with_member(t, "tests/check")?.run(&pytest, "-q", args)

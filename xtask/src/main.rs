@@ -123,6 +123,7 @@ Benchmarks:
   records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
   store             the record store with ten million keys; TENURE_TEST_STORE_URL names another database
   waits             the memory of 100,000 waiting jobs
+  check             how long `tenure check` takes for an endpoint in Python, and one in Node
   outbox            the relay beside five million rows that are not due, and a million that are
   backup            what a continuous backup costs, and how much is lost with all members
   followers         what deploying 2,000 instances under 200 followers costs";

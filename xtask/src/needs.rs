@@ -77,6 +77,8 @@ pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
 pub(crate) const SEAWEEDFS: Need = need("SeaweedFS", "command -v weed", "");
 pub(crate) const SHELLCHECK: Need = need("ShellCheck", "command -v shellcheck", "shellcheck");
 pub(crate) const SYSTEMD: Need = need("systemd", "command -v systemd-analyze", "systemd");
+pub(crate) const USER_NAMESPACES: Need =
+    need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", "");
 pub(crate) const XZ: Need = need("xz", "command -v xz", "xz-utils");
 
 /// The prerequisites that a Rust test may name in its `#[ignore]` reason.
@@ -97,7 +99,7 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     need("ps", "ls /bin/ps", "procps"),
     need("script", "command -v script", "bsdutils"),
     SQLITE,
-    need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", ""),
+    USER_NAMESPACES,
 ];
 
 impl Need {

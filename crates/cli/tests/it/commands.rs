@@ -257,6 +257,27 @@ fn settings_come_from_flag_then_environment_then_file() {
     assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-flag"));
 }
 
+#[test]
+fn the_settings_file_takes_a_list_for_a_flag_with_several_values() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("tenure.toml");
+    std::fs::write(&file, r#"allowed-hosts = ["one.example", "two.example"]"#).unwrap();
+
+    let server = Server::start(&["--config", file.to_str().unwrap()]);
+
+    let is_allowed = |host: &str| {
+        let mut connection = std::net::TcpStream::connect(&server.address).unwrap();
+        let request =
+            format!("GET /v1/status HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+        std::io::Write::write_all(&mut connection, request.as_bytes()).unwrap();
+        std::io::read_to_string(connection).unwrap().starts_with("HTTP/1.1 200")
+    };
+    assert_eq!(
+        ["one.example", "two.example", "three.example"].map(is_allowed),
+        [true, true, false]
+    );
+}
+
 /// A pipe without a reader.
 fn closed_pipe() -> Stdio {
     let (reader, mut writer) = std::io::pipe().unwrap();
