@@ -267,7 +267,8 @@ impl Check<'_> {
         ))
     }
 
-    /// One run's `setup` or `restore` would reset the data of another, and each server has its own tokens.
+    /// One run's `setup` or `restore` would reset the data of another, and each server has its own
+    /// tokens.
     fn jobs(&self) -> usize {
         let shares_data = self.file.setup.is_some()
             || self.file.restore.is_some()

@@ -22,7 +22,8 @@ impl Lines {
     fn decode(bytes: &[u8]) -> Result<Self, String> {
         const MIXED: &str = "convert each part to UTF-8 before you join them";
 
-        // After a mark of UTF-16, a part in UTF-8 is decoded as other letters. Its line ends remain.
+        // After a mark of UTF-16, a part in UTF-8 is decoded as other letters. Its line ends
+        // remain.
         if bytes.starts_with(b"\xff\xfe") && bytes.ends_with(b"\n") {
             return Err(format!("it begins in UTF-16, and ends in another encoding: {MIXED}"));
         }

@@ -1,8 +1,8 @@
 //! One run: a new server, new stand-ins and new processes of the program, with at most one fault.
 //!
 //! `order` or `exclusive` drives the run. Meanwhile the program's calls arrive at `providers`,
-//! `smtp`, `server` and `ports`, each of which asks `faults` what happens at its point. Each process
-//! has its own ports, so every call shows its sender.
+//! `smtp`, `server` and `ports`, each of which asks `faults` what happens at its point. Each
+//! process has its own ports, so every call shows its sender.
 //!
 //! # Time
 //!

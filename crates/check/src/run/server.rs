@@ -220,7 +220,8 @@ impl Run {
         Ok(true)
     }
 
-    /// Notes what a process may own from now on. Returns the write's first change, if it is a point.
+    /// Notes what a process may own from now on. Returns the write's first change, if it is a
+    /// point.
     fn record_write(&self, process: ProcessId, txn: &Txn) -> Option<Change> {
         let state = &mut *self.lock();
         state.seen.uses_tenure = true;
