@@ -114,9 +114,17 @@ export function payloadStart({ payload_start: start, payload_size: bytes }) {
 export const errors = (job) => [!hasSucceededLate(job) && job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 
 /** Explains why a retry has had no effect. Null if it has had one. */
-function retried({ count: retried, skipped, key_holder: holder, with_cleanup: final, expired_records: forgotten, expired }) {
+function retried({
+  count: retried,
+  skipped,
+  key_holder: holder,
+  with_cleanup: final,
+  expired_records: forgotten,
+  expired,
+}) {
   if (final) return "The job is final, because it has a cleanup by now.";
-  if (expired) return "The job stayed dead: its time to live is over. To retry it all the same, use tenure job retry --force.";
+  if (expired)
+    return "The job stayed dead: its time to live is over. To retry it all the same, use tenure job retry --force.";
   if (forgotten) {
     return "The job stayed dead: the record of its once may have expired, so that work would run again. To retry it all the same, use tenure job retry --force.";
   }

@@ -155,6 +155,25 @@ def commit_then_enqueue():
     serve(payments=pay)
 
 
+def enqueue_without_key():
+    def accept(order, _):
+        tenure().enqueue("orders", order, key=order["order"] if IS_FIXED else None)
+        return 202
+
+    serve(payments=accept)
+
+
+def undeclared_decline():
+    def checkout(job):
+        def charge(attempt):
+            return call("POST", "/charges", job.json(), Key=attempt.effect_key)
+
+        with contextlib.suppress(tenure().FailedError):
+            job.step("charge", charge, on_unknown="retry", fails_with=Declined if IS_FIXED else ())
+
+    work(checkout)
+
+
 def webhook():
     """The mistake is to acknowledge a webhook whose charge is not stored yet."""
 

@@ -52,6 +52,8 @@ MISTAKES = {
     "commit_then_enqueue": Mistake(
         REQUEST, "kill-before:JobEnqueue:1", "lost", "in every attempt", ("mail_outside_step fixed",)
     ),
+    "enqueue_without_key": Mistake(REQUEST, "repeat", "twice", "added twice", ("mail_outside_step fixed",)),
+    "undeclared_decline": Mistake(JOB + DECLINING, "clean:declined-post-charges", "endless-retries", "`fails_with`"),
     "webhook": Mistake(REQUEST + WEBHOOK, "early-webhook:post-charges:1", "lost", "5xx to a webhook"),
     "webhook_twice": Mistake(REQUEST + WEBHOOK, "webhook-twice:post-charges:1", "twice", "has no `Key`"),
     "late_webhook": Mistake(JOB + WEBHOOK, "late-webhook:post-charges:1", "lost", "Wait longer", ("webhook_to_job",)),

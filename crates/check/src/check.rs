@@ -123,17 +123,26 @@ impl Check<'_> {
         }
 
         runs.extend(fault_runs);
-        let notes = if is_single { Vec::new() } else { self.notes(&baseline, &seen) };
+        let notes = if is_single { Vec::new() } else { self.notes(&baseline, &runs, &seen) };
         Ok(Report { runs, notes, command: self.options.command.clone(), is_single })
     }
 
     /// Runs the successful path twice, and then each decline that the program can meet.
     async fn clean_runs(&self) -> Result<(Baseline, Vec<JudgedRun>)> {
-        let first = self.successful_run(&Plan::default()).await?;
-        let plan = Plan { profile: Some(first.profile.clone()), ..Plan::default() };
-        let second = self
-            .successful_run(&Plan { expected_effects: first.effects.len(), ..plan.clone() })
-            .await?;
+        let mut learning = Plan::default();
+        let mut first = self.launcher.run(&learning).await?;
+
+        // A 202 asks for a retry, unless it is still the response when all work is done.
+        if first.stuck.is_some() && first.ends_with_202 {
+            learning.is_202_final = true;
+            first = self.launcher.run(&learning).await?;
+        }
+        self.check_success(&first)?;
+
+        let (profile, expected_effects) = (Some(first.profile.clone()), first.effects.len());
+        let plan = Plan { profile, expected_effects, ..learning.clone() };
+        let second = self.launcher.run(&plan).await?;
+        self.check_success(&second)?;
 
         let calls = |route: RouteId| {
             first.points.iter().filter(|it| it.point.site == Site::Route(route)).count()
@@ -145,7 +154,7 @@ impl Check<'_> {
         let mut runs = vec![self.judged(&plan, &second, Ok(()))];
         let mut twins = Vec::new();
         for route in declines {
-            let plan = Plan { declined: Some(route), ..Plan::default() };
+            let plan = Plan { declined: Some(route), ..learning.clone() };
             let seen = self.launcher.run(&plan).await?;
             let verdict = verdict::judge_decline(self.file, route, calls(route), &seen);
 
@@ -163,10 +172,8 @@ impl Check<'_> {
         Ok((Baseline::new(self.file, &twins)?, runs))
     }
 
-    /// Runs the program without a fault, which must succeed and do something.
-    async fn successful_run(&self, plan: &Plan) -> Result<Observation> {
-        let seen = self.launcher.run(plan).await?;
-
+    /// A run without a fault must succeed, and do something.
+    fn check_success(&self, seen: &Observation) -> Result<()> {
         let failed = seen.responses.iter().find(|it| it.class != ResponseClass::Success);
         let has_state = seen.state.as_ref().is_some_and(|state| !state.is_empty());
         let uses_port = |port: &&u16| {
@@ -194,9 +201,9 @@ impl Check<'_> {
                  connect to the port in $PORT_{port} instead"
             )
         } else {
-            return Ok(seen);
+            return Ok(());
         };
-        bail!("{problem}{}", details(&seen))
+        bail!("{problem}{}", details(seen))
     }
 
     async fn fault_runs(
@@ -291,7 +298,7 @@ impl Check<'_> {
         }
     }
 
-    fn notes(&self, baseline: &Baseline, seen: &[Observation]) -> Vec<String> {
+    fn notes(&self, baseline: &Baseline, runs: &[JudgedRun], seen: &[Observation]) -> Vec<String> {
         let clean_points = || baseline.paths.iter().flat_map(|path| &path.points);
         let all_points = clean_points().chain(seen.iter().flat_map(|run| &run.points));
         let sites = BTreeSet::from_iter(all_points.map(|it| &it.point.site));
@@ -301,6 +308,14 @@ impl Check<'_> {
             if id != MAIL && !sites.contains(&Site::Route(id)) {
                 notes.push(format!("No run has called {}.", route.name));
             }
+        }
+        let is_undecided = |run: &&JudgedRun| run.name.starts_with("clean") && run.is_unknown;
+        for run in runs.iter().filter(is_undecided).filter(|run| run.failure.is_none()) {
+            notes.push(format!(
+                "A decline leaves its outcome unknown, so that path got no faults. Declare the \
+                 error with `fails_with`: see `--only {}`.",
+                run.name
+            ));
         }
         if clean_points().any(|it| it.point.nth > NTH_MAX) {
             notes.push(format!("Only the first {NTH_MAX} calls of each kind got faults."));

@@ -21,8 +21,9 @@ pub(crate) const UNDONE: &str = "Undo an effect only after a final failure, such
 pub(crate) const EXTRA: &str = "The program acts on an error although a retry may still succeed. Do \
     that only after a final failure. If this call is harmless, set `harmless = true` on its route.";
 
-pub(crate) const WRONG_STATE: &str = "A retry must leave your data as one attempt would. Write it in \
-    one transaction, with a unique key that is the same in each attempt, such as the effect key.";
+const EARLY_WEBHOOK: &str = "The webhook came before the response to its call. Find the order by a \
+    value that you have stored before the call, or respond with a 5xx to a webhook that you cannot \
+    match, so that it comes again.";
 
 pub(crate) const LATE_WEBHOOK: &str = "A webhook can come hours late. Wait longer for it. If you give \
     up, ask the provider what has happened, and undo the effect.";
@@ -35,6 +36,12 @@ pub(crate) const ENDLESS_RETRIES: &str = "A decline is final. An endpoint should
 pub(crate) fn twice(file: &CheckFile, plan: &Plan, copies: &[&Effect]) -> String {
     let [first, .., last] = copies else { return String::new() };
     let route = &file.routes[first.route];
+
+    if !first.jobs.is_empty() && !last.jobs.is_empty() && first.jobs.is_disjoint(&last.jobs) {
+        return "The job was added twice, and each copy has done the work. Add it with a `key`, such \
+            as the order's id."
+            .to_owned();
+    }
 
     let Some(header) = &route.key else {
         if plan.fault == Some(Fault::Restore) {
@@ -63,8 +70,8 @@ pub(crate) fn twice(file: &CheckFile, plan: &Plan, copies: &[&Effect]) -> String
 }
 
 fn key_source(file: &CheckFile, effect: &Effect) -> &'static str {
-    match (effect.is_in_attempt, effect.is_in_job) {
-        _ if file.gate.is_some() && !effect.is_in_job => "the gate's header `Tenure-Key`",
+    match (effect.is_in_attempt, !effect.jobs.is_empty()) {
+        _ if file.gate.is_some() && effect.jobs.is_empty() => "the gate's header `Tenure-Key`",
         (true, true) => "the step's effect key",
         (true, false) => "Tenure's effect key",
         (false, true) => "the job's effect key",
@@ -74,7 +81,7 @@ fn key_source(file: &CheckFile, effect: &Effect) -> &'static str {
 
 fn twice_without_keys(file: &CheckFile, copies: &[&Effect]) -> String {
     let is_protected = copies.iter().all(|effect| effect.is_in_attempt);
-    let is_in_job = copies.iter().any(|effect| effect.is_in_job);
+    let is_in_job = copies.iter().any(|effect| !effect.jobs.is_empty());
     let has_lookup = file.routes.iter().any(|route| route.finds == Some(copies[0].route));
     let trusts_lookup = copies.iter().all(|effect| effect.follows_empty_lookup)
         || (is_protected && copies.iter().any(|effect| effect.follows_empty_lookup));
@@ -107,13 +114,18 @@ fn twice_without_keys(file: &CheckFile, copies: &[&Effect]) -> String {
     fix.to_owned()
 }
 
+pub(crate) fn wrong_state(plan: &Plan) -> &'static str {
+    if plan.fault == Some(Fault::EarlyWebhook) {
+        return EARLY_WEBHOOK;
+    }
+    "A retry must leave your data as one attempt would: no row may be missing, and none doubled. \
+     Write them in one transaction, with a unique key that is the same in each attempt."
+}
+
 pub(crate) fn lost(plan: &Plan) -> &'static str {
     let site = plan.point.as_ref().map(|point| &point.site);
     match (plan.fault, site) {
-        (Some(Fault::EarlyWebhook), _) => {
-            "The webhook came before the response to its call. Store the order before the call, or \
-             respond with a 5xx to a webhook that you cannot match, so that it comes again."
-        }
+        (Some(Fault::EarlyWebhook), _) => EARLY_WEBHOOK,
         (_, Some(Site::Tenure(call))) if call == "JobEnqueue" => {
             "The retry takes the work for done, and does not add the job. Add it in every attempt, \
              with a key, or write it to an outbox in the same transaction."

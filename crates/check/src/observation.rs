@@ -20,12 +20,14 @@ pub(crate) struct Observation {
     pub(crate) effects: Vec<Effect>,
     /// The first key that came back with another body.
     pub(crate) changed_key: Option<ChangedKey>,
-    /// How many calls were declined.
+    /// How many calls were declined, including replays.
     pub(crate) declines: usize,
     /// The final response for each caller that has got one.
     pub(crate) responses: Vec<Response>,
     /// What has not ended, if the run was given up.
     pub(crate) stuck: Option<String>,
+    /// Whether the customer's last try has got status 202.
+    pub(crate) ends_with_202: bool,
     /// Whether Tenure lists an unknown outcome, or has skipped one.
     pub(crate) has_unknown_outcome: bool,
     /// What the command `state` has printed at the end.
@@ -73,8 +75,9 @@ pub(crate) struct Effect {
     pub(crate) id: String,
     pub(crate) key: Option<String>,
     pub(crate) fields: Fields,
-    /// Whether a job was running, and whether a key or a step had a running attempt.
-    pub(crate) is_in_job: bool,
+    /// The ids of the jobs that were running.
+    pub(crate) jobs: BTreeSet<String>,
+    /// Whether a key or a step had a running attempt.
     pub(crate) is_in_attempt: bool,
     /// Whether a lookup had found nothing since the previous call of the route.
     pub(crate) follows_empty_lookup: bool,

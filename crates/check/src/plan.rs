@@ -27,6 +27,8 @@ pub(crate) struct Plan {
     pub(crate) profile: Option<Profile>,
     /// The number of effects without the fault. The run waits longer if it has fewer.
     pub(crate) expected_effects: usize,
+    /// Whether the endpoint only accepts work, so that no other response follows its 202.
+    pub(crate) is_202_final: bool,
 }
 
 /// The `nth` call to a site since the trigger, counted from 1.
@@ -155,6 +157,7 @@ pub(crate) fn fault_plans(file: &CheckFile, baseline: &Baseline) -> Vec<Plan> {
             point,
             profile: Some(path.profile.clone()),
             expected_effects: path.effect_count(),
+            is_202_final: baseline.paths[0].response.as_ref().is_some_and(|it| it.status == "202"),
         };
 
         plans.extend(faults_afterwards(file, path).into_iter().map(|fault| plan(fault, None)));

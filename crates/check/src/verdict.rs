@@ -177,7 +177,7 @@ impl Judge<'_> {
                 excerpt(&state.as_deref().unwrap_or_default().replace('\n', " / "), 120)
             });
             let summary = format!("Wrong state: `state` prints `{seen}`, and not `{clean}`.");
-            return fail(Kind::WrongState, summary, fixes::WRONG_STATE);
+            return fail(Kind::WrongState, summary, fixes::wrong_state(self.plan));
         }
 
         let expected = paths.first().map(|path| self.remaining(&path.effects)).unwrap_or_default();
@@ -214,6 +214,11 @@ impl Judge<'_> {
                 _ => path.declined.is_some(),
             }));
         }
+
+        // A repeat may say less than the first response did.
+        let has_status =
+            |path: &Path| path.response.as_ref().is_some_and(|it| it.status == response.status);
+        paths.extend(all().filter(|path| is_own(path) && has_status(path)));
         paths.sort_by_key(|path| !is_own(path));
         paths
     }
@@ -415,6 +420,26 @@ mod tests {
 
         assert_eq!(verdict(Fault::Late, PAID, 201, stuck), Some(Kind::Stuck));
         assert_eq!(verdict(Fault::Late, PAID, 201, other_state), Some(Kind::WrongState));
+    }
+
+    #[test]
+    fn the_repeat_of_a_decline_may_look_like_a_success() {
+        let file = CheckFile::parse(FILE).unwrap();
+        let mut twins = [(None, PAID), (Some(1), "")].map(|(declined, effects)| Twins {
+            declined,
+            runs: [1, 2].map(|it| run(&file, effects, 200, it)),
+        });
+        for seen in &mut twins[1].runs {
+            seen.responses[0].fields.insert("note".to_owned(), "declined".to_owned());
+        }
+        let baseline = Baseline::new(&file, &twins).unwrap();
+
+        let passes = |declined| {
+            judge(&file, &baseline, &Plan { declined, ..Plan::default() }, &run(&file, "", 200, 3))
+                .is_ok()
+        };
+
+        assert_eq!([passes(Some(1)), passes(None)], [true, false]);
     }
 
     #[test]

@@ -22,10 +22,11 @@ impl Lines {
     fn decode(bytes: &[u8]) -> Result<Self, String> {
         const MIXED: &str = "convert each part to UTF-8 before you join them";
 
-        // After a mark of UTF-16, a part in UTF-8 is decoded as other letters. Its line ends
-        // remain.
-        if bytes.starts_with(b"\xff\xfe") && bytes.ends_with(b"\n") {
-            return Err(format!("it begins in UTF-16, and ends in another encoding: {MIXED}"));
+        if ends_in_utf8_after_utf16(bytes) {
+            return Err(format!(
+                "it begins in UTF-16, and seems to end in another encoding: {MIXED}. If it is all \
+                 UTF-16, end it with a line break"
+            ));
         }
 
         // Old spreadsheets on a Mac end each line with only a carriage return.
@@ -58,8 +59,20 @@ impl Lines {
     /// Each of several joined files may begin with a byte order mark.
     fn with_blanks(&self) -> impl Iterator<Item = &str> {
         let lines = self.text.trim_end_matches(END_OF_FILE).split(self.line_end);
-        lines.map(|line| line.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r'))
+        lines.map(|line| {
+            line.trim_start_matches([BYTE_ORDER_MARK, END_OF_FILE]).trim_end_matches('\r')
+        })
     }
+}
+
+/// After a mark of UTF-16, a part in UTF-8 would be decoded as other letters. It has no NUL byte,
+/// which every line end in UTF-16 has.
+fn ends_in_utf8_after_utf16(bytes: &[u8]) -> bool {
+    let ([0xff, 0xfe, text @ ..] | [0xfe, 0xff, text @ ..]) = bytes else { return false };
+    let tail = text.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+
+    let is_text = |tail: &str| tail.chars().all(|char| !char.is_control() || char.is_whitespace());
+    tail.len() > 1 && str::from_utf8(tail).is_ok_and(is_text)
 }
 
 #[cfg(test)]
@@ -77,7 +90,9 @@ mod tests {
             "ada\r\n\r\n  \r\nböb\r\r\n".into(),
             "ada\rböb\r".into(),
             "\u{feff}ada\r\n\u{feff}böb\r\n\x1a".into(),
+            "ada\r\n\x1aböb\r\n\x1a".into(),
             utf16("\u{feff}ada\r\n\u{feff}böb\r\n"),
+            utf16("\u{feff}ada\r\nböb"),
         ] {
             assert_eq!(Vec::from_iter(Lines::decode(&file).unwrap().iter()), ["ada", "böb"]);
         }
@@ -88,6 +103,8 @@ mod tests {
         for (file, cause) in [
             ([b"ada\n".into(), utf16("bob\r\n")].concat(), "line 2 has a NUL byte"),
             ([utf16("\u{feff}ada\r\n"), b"bob\n".into()].concat(), "another encoding"),
+            ([utf16("\u{feff}ada\r\n"), b"cyd1".into()].concat(), "another encoding"),
+            (b"\xfe\xff\0a\0\nbob\n".into(), "another encoding"),
             ("ada\nbob\rcy\n".into(), "line 2 has a carriage return"),
             ("ada\u{feff}bob\n".into(), "line 1 has a byte order mark"),
             (b"b\xf6b\n".into(), "UTF-8"),

@@ -263,9 +263,15 @@ impl Run {
         let gist = if gist.trim_start().starts_with('<') { "" } else { gist };
         let text = format!("gets {status} {}", self.excerpt(gist)).trim_end().to_owned();
 
+        let is_webhook = self.lock().is_webhook(index);
+        if !is_webhook {
+            self.lock().seen.ends_with_202 = status == 202;
+        }
+
         let class = match status {
-            200..300 if self.lock().is_webhook(index) => ResponseClass::Success,
-            _ if self.lock().is_webhook(index) => return Err(text),
+            202 if self.plan.is_202_final => ResponseClass::Success,
+            200..300 if is_webhook => ResponseClass::Success,
+            _ if is_webhook => return Err(text),
             _ if head.headers.get("idempotency-retry").is_some_and(|it| it == "ask") => {
                 ResponseClass::Unknown
             }

@@ -26,7 +26,7 @@ pub(super) struct Call {
     pub(super) body: Value,
     pub(super) key: Option<String>,
     pub(super) token: Option<u128>,
-    pub(super) is_in_job: bool,
+    pub(super) jobs: BTreeSet<String>,
     pub(super) is_in_attempt: bool,
     pub(super) follows_empty_lookup: bool,
 }
@@ -141,7 +141,10 @@ impl Ledger {
 
         let is_kept = |known: &&KnownKey| route.forgets.is_none_or(|time| now < known.since + time);
         match self.keys.get(&name).filter(is_kept) {
-            Some(known) if known.fields == call.fields => (Outcome::Replayed, known.reply.clone()),
+            Some(known) if known.fields == call.fields => {
+                self.declines += usize::from(self.declined == Some(call.route));
+                (Outcome::Replayed, known.reply.clone())
+            }
             Some(known) => {
                 let fields = differences(&known.fields, &call.fields);
                 self.changed_key.get_or_insert(ChangedKey { route: call.route, fields });
@@ -195,7 +198,7 @@ impl Ledger {
             id,
             key: call.key.clone(),
             fields: call.fields.clone(),
-            is_in_job: call.is_in_job,
+            jobs: call.jobs.clone(),
             is_in_attempt: call.is_in_attempt,
             follows_empty_lookup: call.follows_empty_lookup,
         };

@@ -197,8 +197,8 @@ impl Run {
         let state = self.lock();
         call.follows_empty_lookup = state.ledger.has_found_nothing(call.route);
         for lease in work.leases().filter(|lease| !state.orphans.contains(&lease.token)) {
-            call.is_in_job |= lease.is_job;
-            call.is_in_attempt |= !lease.is_job;
+            call.is_in_attempt |= lease.job.is_none();
+            call.jobs.extend(lease.job);
         }
         Ok(())
     }

@@ -36,18 +36,18 @@ pub(super) struct Work {
 /// A leased job, or a running attempt.
 pub(super) struct Lease {
     pub(super) token: u64,
-    pub(super) is_job: bool,
+    /// The id of the job, unless this is an attempt.
+    pub(super) job: Option<String>,
     pub(super) remaining: Duration,
 }
 
 impl Work {
     pub(super) fn leases(&self) -> impl Iterator<Item = Lease> {
-        let lease =
-            |token, is_job, ms| Lease { token, is_job, remaining: Duration::from_millis(ms) };
+        let lease = |token, job, ms| Lease { token, job, remaining: Duration::from_millis(ms) };
         let jobs = self.jobs.iter().filter(|job| job.state == "leased");
         let records = self.records.iter().filter(|record| record.state == "running");
-        jobs.map(move |job| lease(job.token, true, job.remaining_ms))
-            .chain(records.map(move |record| lease(record.attempt, false, record.remaining_ms)))
+        jobs.map(move |job| lease(job.token, Some(job.id.clone()), job.remaining_ms))
+            .chain(records.map(move |record| lease(record.attempt, None, record.remaining_ms)))
     }
 
     pub(super) fn needs_decision(&self) -> bool {

@@ -53,16 +53,16 @@ pub(super) async fn put(client: &Client, queue: &str, mut template: v1::NewJob) 
     }
     tenure_client::check_once_key(&format!("{}/{total}", template.key))?;
     let list = List { client, queue, template, has_own_key };
-    if !has_own_key && total > PIECE_JOBS_MAX {
-        // After `kill -9`, this is the only trace of the key.
-        err!("adding {total} jobs; to continue after an interruption, add {}", list.key_flag());
-    }
 
     let mut report = Report::new();
     let mut lines = lines.iter().peekable();
     let mut result = Ok(());
     while result.is_ok() && lines.peek().is_some() {
         let jobs = list.next_piece(&mut lines, report.lines);
+        if !has_own_key && report.lines == 0 && jobs.len() < total {
+            // After `kill -9`, this is the only trace of the key.
+            err!("adding {total} jobs; to continue after an interruption, add {}", list.key_flag());
+        }
         result = list.add(jobs, &mut report, &mut stop).await;
     }
 
