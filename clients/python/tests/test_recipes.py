@@ -98,7 +98,7 @@ def test_charge_web(programs: Programs, client: tenure.Client, name: str) -> Non
 
 
 def test_checkout_as_in_the_guide(programs: Programs, client: tenure.Client) -> None:
-    """`tests/clients/mishaps` kills it at each step."""
+    """`tests/check/test_recipes.py` kills it at each step."""
     worker = example(STEPS, "REFUND_PERIOD")
     producer = example(STEPS, "print(job.result(")
     assert worker == header_and_code(Path(recipe("checkout")))[1]

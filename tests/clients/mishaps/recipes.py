@@ -1,22 +1,6 @@
-"""How to install and start each recipe, and why the others are left out.
+"""How to install and start each recipe, and which of them meet the mishaps.
 
-To test a job of your own, write a worker whose steps call `shop.call(STEP, key)`. Describe each
-path through its handler in a file, and pass that file to `run.py --recipes`:
-
-    from recipes import KEYED, LOCAL, UNKEYED, Job
-
-    RECIPES = [
-        Job(
-            "python/signup",
-            file="signup.py",  # absolute, or relative to the repository
-            queue="signups",
-            setup=["tenure pool create licences 5"],
-            steps={"licence": LOCAL, "account": KEYED, "sms": UNKEYED},
-            calls=["reservations:reserve"],  # HTTP paths without /v1/
-            result="welcome",
-            available=4,
-        )
-    ]
+tests/check/test_recipes.py installs the recipes in the same way, and ensures that none is missing.
 """
 
 import dataclasses
@@ -62,22 +46,17 @@ class Recipe:
     payload: str = '{"order":"1"}'
     # Commands that prepare the server.
     setup: tuple = ()
-    # The program, if it is not among the recipes of its language.
-    file: str = ""
     # Whether it reaches the provider through Stripe's library or SMTP, instead of plain HTTP.
     uses_libraries: bool = False
 
     def __post_init__(self):
         self.language, self.stem = re.split("[/:]", self.name)[:2]
-        self.source = ROOT / (self.file or SOURCES[self.language].replace("*", self.stem))
+        self.source = ROOT / SOURCES[self.language].replace("*", self.stem)
         directory = self.source.parent if self.language == "shell" else ROOT / f"clients/{self.language}/recipes"
         self.schema_file = directory / "schema.sql"
         # Seconds that outlast the recipe's leases and time limits. A client's attempt has 15 s.
         # Holds, jobs, the gate and `tenure once` have limits of about a minute.
         self.long_wait = 70 if self.pool or self.queue or self.language == "shell" else 20
-
-    def relies_on_keys(self):
-        return self.has_keys
 
     def install(self, directory):
         """Puts the unchanged recipe beside our world, and returns the command that starts it."""
@@ -105,7 +84,8 @@ class Recipe:
         for name, text in texts.items():
             if name == self.script:
                 key = re.search(r"\$TENURE_\w*KEY|\$1|$", text)[0]
-                text = f'exec curl -fsS -X POST "$PROVIDER/effect?{key}"'
+                action = "charge" if name == "pay.sh" else name.removesuffix(".sh")
+                text = f'exec sh {WORLD}/provider.sh {action} "{key}"'
             (directory / name).write_text(text)
 
         commands = (texts["demo.sh"] + texts.get("crontab", "")).replace("\\\n", "")
@@ -132,29 +112,22 @@ class Recipe:
 
 
 # What a step does: it calls a provider that honours idempotency keys, ignores them, or responds
-# with 402. A local step calls no provider.
-KEYED, UNKEYED, DECLINED, LOCAL = "keyed", "unkeyed", "declined", "local"
+# with 402.
+KEYED, UNKEYED, DECLINED = "keyed", "unkeyed", "declined"
 
 
 @dataclasses.dataclass
 class Job(Recipe):
     """One path through a handler with steps, and how it must end."""
 
-    # The steps on this path, and what each one does. A step calls the provider under its own name.
+    # The steps on this path that call the provider, each under its own name.
     steps: dict = dataclasses.field(default_factory=dict)
-    # Further calls of Tenure's API, before which the worker is killed.
-    calls: tuple = ()
     # What the handler returns.
     result: object = None
     # How many units of all pools are available in the end.
     available: int = 0
-    # Whether its steps use `retryable_if_refused`, so that a refusal must not need a decision.
-    retries_refusals: bool = False
     # The job that this one enqueues, for another worker.
     follow_up: Job | None = None
-
-    def relies_on_keys(self):
-        return KEYED in self.steps.values()
 
     def all_steps(self):
         return self.steps | (self.follow_up.steps if self.follow_up else {})
@@ -168,58 +141,24 @@ class Job(Recipe):
         return command
 
 
-def mail(language, uses_libraries=False):
+def mail(language):
     stem = "worker_pool" if language == "python" else "worker-pool"
-    return Job(
-        f"{language}/{stem}{':smtp' if uses_libraries else ''}",
-        queue="mails",
-        payload="1",
-        steps={"mail": UNKEYED},
-        retries_refusals=True,
-        uses_libraries=uses_libraries,
-    )
+    return Job(f"{language}/{stem}", queue="mails", payload="1", steps={"mail": UNKEYED})
 
 
 def checkout(language):
-    def path(variant, stock, **fields):
-        setup = [f"tenure pool create lamps {stock}"]
-        return Job(f"{language}/checkout{variant}", queue="checkouts", setup=setup, **fields)
+    def path(variant, charge, **fields):
+        setup, steps = ["tenure pool create lamps 2"], {"charge": charge}
+        return Job(f"{language}/checkout{variant}", queue="checkouts", setup=setup, steps=steps, **fields)
 
-    paid = path(
-        "",
-        stock=2,
-        steps={"stock": LOCAL, "charge": KEYED, "receipt": LOCAL},
-        calls=["reservations:reserve", "queues:enqueue"],
-        result="paid",
-        available=1,
-        follow_up=mail(language),
-    )
-    declined = path(
-        ":declined",
-        stock=2,
-        steps={"stock": LOCAL, "charge": DECLINED, "restock": LOCAL},
-        calls=["pools:return"],
-        result="declined",
-        available=2,
-        without=("stock|charge-kill-at-begin", "nothing is declined yet"),
-    )
-    sold_out = path(":sold-out", stock=0, steps={"stock": LOCAL}, result="sold out")
-
-    def with_stripe(job, variant, **fields):
-        name = f"{language}/checkout:{variant}"
-        without = ("(?!charge|kill-at-ack)|charge-kill-at-begin", "the library makes no difference there")
-        return dataclasses.replace(job, name=name, uses_libraries=True, without=without, **fields)
-
-    yield from (paid, declined, sold_out)
-    yield with_stripe(paid, "stripe", follow_up=mail(language, uses_libraries=language != "go"))
-    yield with_stripe(declined, "stripe-declined")
+    yield path("", KEYED, result="paid", available=1, follow_up=mail(language))
+    yield path(":declined", DECLINED, result="declined", available=2)
 
 
 def charge_queue(name):
     return Job(name, queue="charges", steps={"charge": KEYED})
 
 
-REPORT = {"has_keys": True, "without": ("next-day", "a report replaces an earlier one, however old that is")}
 OUTBOX = {"table": "tenure_outbox", "without": ("restart|restore", "only the relay calls Tenure")}
 RECIPES = [
     *checkout("python"),
@@ -229,7 +168,7 @@ RECIPES = [
     Recipe("python/charge_settled", "ann"),
     Recipe("python/charge_web", path="orders/1/charge"),
     charge_queue("python/charge_queue"),
-    Recipe("python/cron_once", **REPORT),
+    Recipe("python/cron_once", has_keys=True),
     Recipe("python/cron_once_postgres", table="report"),
     Recipe("python/enqueue_on_commit", "ann", **OUTBOX),
     Recipe("python/last_seat", "ann", pool="finale", has_keys=True),
@@ -237,59 +176,35 @@ RECIPES = [
         "python/welcome_once",
         queue="customers",
         sqlite_table="credit",
-        without=("(?!repeat-later|restore)", "SQLite runs inside the recipe, where no call can be intercepted"),
+        without=("(?!restore)", "SQLite runs inside the recipe, where no call can be intercepted"),
     ),
     mail("python"),
-    mail("python", uses_libraries=True),
     Recipe("typescript/charge-once", path="charges"),
     Recipe("typescript/charge-order", "ann"),
     charge_queue("typescript/charge-queue"),
-    Recipe("typescript/cron-once", **REPORT),
+    Recipe("typescript/cron-once", has_keys=True),
     Recipe("typescript/cron-once-postgres", table="report"),
     Recipe("typescript/enqueue-on-commit", "ann", **OUTBOX),
     Recipe("typescript/last-seat", "ann", pool="concert", has_keys=True),
     Recipe("typescript/welcome-once", queue="customers", table="credit"),
     mail("typescript"),
-    mail("typescript", uses_libraries=True),
     Recipe("go/charge-once", "ann"),
     Recipe("go/charge-once-http", "127.0.0.1:$PORT", path="orders/1"),
     charge_queue("go/charge-queue"),
-    Recipe("go/cron-once", "monday", **REPORT),
+    Recipe("go/cron-once", "monday", has_keys=True),
     Recipe("go/cron-once-postgres", "monday", table="report"),
     Recipe("go/last-seat", "ann", pool="concert", has_keys=True),
     Recipe("go/outbox-postgres", "ann", **OUTBOX),
-    Recipe(
-        "go/welcome-once",
-        queue="customers",
-        counter="credit/",
-        without=("refusal|error-after|kill-before", "its only call comes after the effect, and cannot fail"),
-    ),
+    Recipe("go/welcome-once", queue="customers", counter="credit/"),
     mail("go"),
-    Recipe("shell/charge-once", "tenure once order-51 sh charge.sh 51", script="charge.sh"),
+    Recipe("shell/charge-once", "tenure once order-51 ...", script="charge.sh"),
     Recipe("shell/charge-once:keys", "tenure once order-53 --wait ...", has_keys=True, script="pay.sh"),
     Recipe("shell/charge-once-http", "tenure gate ...:8080", path="effect"),
     Recipe(
         "shell/charge-queue", "tenure queue work charges sh collect.sh", has_keys=True, queue="charges", script="pay.sh"
     ),
-    Recipe("shell/cron-once", 'tenure once "report=...', script="report.sh", **REPORT),
+    Recipe("shell/cron-once", 'tenure once "report=...', script="report.sh", has_keys=True),
     Recipe("shell/last-seat", "sh buy.sh ann", pool="finale", has_keys=True, script="pay.sh"),
     Recipe("shell/welcome-once", "tenure queue work customers sh welcome.sh", queue="customers", table="credit"),
     Recipe("shell/worker-pool", "tenure queue work news sh send.sh", queue="news", script="mail.sh"),
 ]
-EXCLUDED = {
-    "python/shop|typescript/provider": "is not a recipe",
-    ".*/(live.settings|front.end)": "only reads",
-    ".*/service.instance": "only registers itself, which may be repeated",
-    ".*/(one.leader|leader.postgres|lead.safely|nightly-job)": "promises one holder at a time, and may run again",
-    ".*/wiki.page": "writes only to Tenure, and a repeat is a new edit",
-    "python/fan_out": "charges as charge_queue does, and examples/payouts runs its join under faults",
-    "shell/cron-once-postgres": "overwrites one row, so there is nothing to count",
-}
-
-
-def check_that_all_are_known():
-    for language, pattern in SOURCES.items():
-        for file in ROOT.glob(pattern):
-            name = f"{language}/{file.parent.name if language in ('go', 'shell') else file.stem}"
-            is_known = any(re.fullmatch(it, name) for it in [*EXCLUDED, *(it.name for it in RECIPES)])
-            assert is_known, f"add {name} to RECIPES or EXCLUDED in {__file__}"

@@ -1,21 +1,17 @@
-"""Runs every recipe under every mishap, and counts its effects."""
+"""Runs the recipes under the mishaps that `tenure check` cannot cause, and counts their effects."""
 
+# tests/check/test_recipes.py covers kills, errors and repeats. What remains here needs real time, a
+# signal, or a server that stops.
+#
 # Each cell runs one recipe unchanged, with the default leases and its own server. Only the outside
 # world is replaced: world/ calls a provider on loopback, which counts the effects. The provider
 # holds the recipe's first call, so every mishap strikes in the middle of the work:
 #
-#   repeat-at-once   a second request has ended or is waiting before the call returns
-#   repeat-later     the call succeeds
-#   slow             the effect comes after every lease has ended, with a repeat meanwhile
-#   hang             the same, but the effect comes at once, and the connection is closed at the end
-#   refusal          status 429, without an effect
-#   error-after      status 500, after the effect
-#   kill-before, kill-after   kill -9 before or after the effect
-#   sigterm          SIGTERM, then the call succeeds; the result must be stored before the exit
-#   restart          the server is down for a long wait, and `slow` follows
-#   restore          after the work, a backup from before it is restored
-#   next-day         the call succeeds, but a day later, the provider has forgotten its keys
-#   next-day-unknown the same, after an error or a kill that has left the outcome unknown
+#   slow      the effect comes after every lease has ended, with a repeat meanwhile
+#   hang      the same, but the effect comes at once, and the connection is closed at the end
+#   sigterm   SIGTERM, then the call succeeds; the result must be stored before the exit
+#   restart   the server is down for a long wait, and `slow` follows
+#   restore   after the work, a backup from before it is restored
 #
 # When all leases have ended, the request is repeated. The allowed outcomes are:
 #
@@ -24,13 +20,11 @@
 # - an unknown outcome that is reported as such, with at most one effect;
 # - two effects, only after a restore and at a provider without keys.
 #
-# After a repeat, a slow provider, a restore or `next-day`, a request must also succeed.
+# After a slow provider or a restore, a request must also succeed.
 #
-# A job with steps meets the mishaps at each step that calls the provider. Its worker is also killed
-# before each call to Tenure, as in `STEP-kill-at-complete`. The job must always finish, with each
-# effect once. Only a step without keys may repeat after a restore, or wait for a decision, unless
-# the provider has forgotten its keys. The driver then checks the provider, and runs
-# `tenure job reconcile`.
+# A job with steps meets the mishaps at each step that calls the provider. The job must always
+# finish, with each effect once. Only a step without keys may repeat after a restore, or wait for a
+# decision. The driver then checks the provider, and runs `tenure job reconcile`.
 
 import argparse
 import collections
@@ -40,13 +34,10 @@ import json
 import os
 import pathlib
 import re
-import runpy
-import selectors
 import shlex
 import shutil
 import signal
 import socket
-import socketserver
 import sqlite3
 import subprocess
 import sys
@@ -60,8 +51,8 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "harness"))
 import psycopg
 
 from launch import TENURE, Member, environment, reserve_port, until
-from providers import MailServer, Provider
-from recipes import DECLINED, KEYED, RECIPES, UNKEYED, WORLD, Job, check_that_all_are_known
+from providers import Provider
+from recipes import DECLINED, KEYED, RECIPES, UNKEYED, WORLD, Job
 from results import run_all
 
 # Only ends a cell that hangs.
@@ -70,65 +61,14 @@ REPORTS_UNKNOWN = re.compile(r"needs.?reconcile|may have done|may already be don
 # Cells that wait for no lease.
 SAMPLE = [
     "python/charge_queue/charge-restore",
-    "python/charge_web/error-after",
-    "python/checkout:stripe-declined/charge-refusal",
-    "python/worker_pool/mail-error-after",
-    "typescript/charge-order/repeat-at-once",
-    "typescript/last-seat/next-day",
-    "typescript/worker-pool:smtp/mail-sigterm",
-    "go/last-seat/next-day-unknown",
-    "shell/last-seat/next-day-unknown",
-    "shell/worker-pool/error-after",
+    "python/charge_web/sigterm",
+    "typescript/last-seat/restore",
+    "typescript/worker-pool/mail-sigterm",
+    "go/checkout:declined/charge-sigterm",
+    "shell/charge-queue/restore",
 ]
-# Where a mishap strikes in a job with steps: at a step's provider, or at a call to Tenure.
-Target = collections.namedtuple("Target", "step call", defaults=[None, None])
 # Starting is the only part of a cell that keeps a processor busy.
 starting = threading.Semaphore(4)
-
-
-class ShiftedMember(Member):
-    """A member whose time of day can be moved while it is down."""
-
-    hours_ahead = 0
-
-    def command(self):
-        if not self.hours_ahead:
-            return super().command()
-        [library] = pathlib.Path("/usr/lib").glob("*/faketime/libfaketime.so.1")
-        clock = [f"LD_PRELOAD={library}", f"FAKETIME=+{self.hours_ahead}h", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
-        return ["env", *clock, *super().command()]
-
-    def restart_later(self, hours):
-        self.kill()
-        self.hours_ahead += hours
-        self.start()
-
-        # libfaketime would leave these files behind when the member is killed.
-        for name in "faketime_shm_", "sem.faketime_sem_":
-            pathlib.Path(f"/dev/shm/{name}{self.process.pid}").unlink(missing_ok=True)
-
-
-class Proxy(socketserver.ThreadingTCPServer):
-    """Forwards a worker's calls to Tenure, except those that match `pattern`."""
-
-    daemon_threads = True
-
-    def __init__(self, endpoint, pattern):
-        super().__init__(("127.0.0.1", 0), None)
-        self.upstream, self.pattern, self.has_matched = tuple(endpoint.split(":")), pattern.encode(), False
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def finish_request(self, worker, _address):
-        request, selector = b"", selectors.PollSelector()
-        with contextlib.suppress(OSError), socket.create_connection(self.upstream) as member:
-            for side in worker, member:
-                selector.register(side, selectors.EVENT_READ)
-            while data := (side := selector.select()[0][0].fileobj).recv(65536):
-                request = request + data if side is worker else b""
-                if re.search(self.pattern, request, re.S):
-                    self.has_matched = True
-                else:
-                    (member if side is worker else worker).sendall(data)
 
 
 @contextlib.contextmanager
@@ -141,7 +81,7 @@ def postgres():
             options["user"] = "postgres"
             shutil.chown(data, "postgres")
         subprocess.run([programs / "initdb", "-Upostgres", "-Atrust", "-EUTF8", "-N", data], check=True, **options)
-        flags = f"-F -k {data} -h '' -N 500 --synchronous_standby_names=absent --synchronous_commit=local"
+        flags = f"-F -k {data} -h '' -N 500"
         control = [programs / "pg_ctl", "-D", data, "-l", f"{data}/log", "-o", flags, "-m", "immediate"]
         subprocess.run([*control, "start"], check=True, **options)
         try:
@@ -158,20 +98,20 @@ class Cell(contextlib.ExitStack):
     """One recipe with its own server and provider. A request is a process: the recipe itself, or the
     command that gives work to its service, which is a worker or a web server."""
 
-    def __init__(self, recipe, command, target):
+    def __init__(self, recipe, command, step):
         super().__init__()
-        self.recipe, self.command, self.target = recipe, command, target
+        self.recipe, self.command, self.step = recipe, command, step
         self.requests, self.services, self.failing_jobs, self.logs = [], [], [], {}
 
     def start(self, files):
         recipe, self.port = self.recipe, reserve_port()
-        self.member = ShiftedMember(stable=True)
+        self.member = Member(stable=True)
         self.callback(self.member.close)
         self.member.start()
         self.directory = shutil.copytree(files, pathlib.Path(self.member.directory, "work"), symlinks=True)
         (self.directory / "bin").mkdir()
         (self.directory / "bin/tenure").symlink_to(TENURE)
-        self.provider = self.enter_context(Provider(recipe, self.target.step))
+        self.provider = self.enter_context(Provider(recipe, self.step))
         self.callback(self.provider.shutdown)
         self.environment = environment(
             PATH=f"{self.directory}/bin:{os.environ['PATH']}",
@@ -181,13 +121,10 @@ class Cell(contextlib.ExitStack):
             TENURE_ENDPOINTS=self.member.endpoint,
             PORT=str(self.port),
             PROVIDER="" if recipe.table else self.provider.url,
+            PROVIDER_TIMEOUT=str(LIMIT),
             PGDATABASE=f"cell{self.port}",
             DATABASE_URL="",
         )
-        if recipe.uses_libraries:
-            mail_server = self.enter_context(MailServer(self.provider))
-            self.callback(mail_server.shutdown)
-            self.environment.update(STRIPE_URL=self.provider.url, SMTP_PORT=str(mail_server.server_address[1]))
         for command in recipe.setup:
             self.run(command)
         if recipe.pool:
@@ -281,7 +218,7 @@ class Cell(contextlib.ExitStack):
             return self.database.execute(f"select count(*) from {table}").fetchall()[0][0]
         if self.recipe.counter:
             return sum(int(it["value"]) for it in self.rows("counters", f"prefix={self.recipe.counter}")) // 500
-        return self.provider.counts()[self.target.step]
+        return self.provider.counts()[self.step]
 
     # ---- The steps of a mishap ----
 
@@ -301,7 +238,7 @@ class Cell(contextlib.ExitStack):
 
     def take_effect(self):
         if not self.recipe.sqlite_table:
-            self.provider.take_effect(self.target.step, self.provider.calls[0])
+            self.provider.take_effect(self.step, self.provider.calls[0])
 
     def respond(self, status):
         """Ends the first call. With None, its connection is closed without a response."""
@@ -320,10 +257,6 @@ class Cell(contextlib.ExitStack):
         else:
             repeat = self.request()
             self.wait(lambda: repeat.poll() is not None or self.has_waiter(), "the repeat to end or wait")
-
-    def let_a_day_pass(self):
-        self.member.restart_later(hours=25)
-        self.provider.forget_keys()
 
     def has_waiter(self):
         waits = re.search(r"^tenure_(waiters|idempotency_begins.*in_flight..) [1-9]", self.member.read("metrics"), re.M)
@@ -379,7 +312,7 @@ class Cell(contextlib.ExitStack):
         if self.has_succeeded():
             assert effects, "a success without an effect"
             return "one effect"
-        assert mishap not in (repeat_at_once, repeat_later, slow, restore, next_day), "nothing failed, but no success"
+        assert mishap not in (slow, restore), "nothing failed, but no success"
         if REPORTS_UNKNOWN.search(self.output() + str(self.failing_jobs)):
             return "unknown, and reported"
         assert not self.records("needs-reconcile"), "an unknown outcome that is not reported as such"
@@ -389,26 +322,16 @@ class Cell(contextlib.ExitStack):
 class JobCell(Cell):
     """A job with steps, which must always finish. The cell also plays the operator."""
 
-    proxy = None
     has_decided = False
-
-    def start_service(self):
-        if not self.target.call or self.proxy:
-            return super().start_service()
-        self.proxy = self.enter_context(Proxy(self.member.endpoint, self.target.call))
-        self.callback(self.proxy.shutdown)
-        self.services.append(
-            self.spawn(f"env TENURE_ENDPOINTS=127.0.0.1:{self.proxy.server_address[1]} {self.command}")
-        )
 
     def begin(self):
         def has_arrived():
-            assert not (self.jobs("done") or self.jobs("dead")), f"the job has ended before {self.target}"
-            return self.proxy.has_matched if self.proxy else self.provider.calls
+            assert not (self.jobs("done") or self.jobs("dead")), f"the job has ended before `{self.step}`"
+            return self.provider.calls
 
         # On a stalled machine, a request can time out.
         self.wait(lambda: self.exit_code(self.request()) == 0, "the enqueue")
-        self.wait(has_arrived, self.target)
+        self.wait(has_arrived, f"the step `{self.step}`")
 
     def job(self):
         name = json.dumps({"queue": self.recipe.queue, "key": "order-1"}).encode()
@@ -421,7 +344,7 @@ class JobCell(Cell):
             return
         for step in job["steps"]:
             if step["state"] == "needs-reconcile":
-                may_ask = self.recipe.steps.get(step["name"]) == UNKEYED or self.provider.forgotten
+                may_ask = self.recipe.steps.get(step["name"]) == UNKEYED
                 assert may_ask, f"`{step['name']}` is safe to retry, but asks"
                 decision = "complete --body receipt" if self.provider.counts()[step["name"]] else "release"
                 # This fails if the step's `settle` decides first.
@@ -462,8 +385,6 @@ class JobCell(Cell):
         repeated = [it for it in counts if mishap is restore and recipe.steps.get(it) == UNKEYED and counts[it] == 2]
         expected = [it for it, kind in recipe.all_steps().items() if kind in (KEYED, UNKEYED)]
         assert counts == collections.Counter(expected + repeated), f"the effects are {dict(counts)}"
-        if mishap is refusal and recipe.retries_refusals:
-            assert not self.has_decided, "a refusal has needed a decision"
         if repeated:
             return "repeated after a restore, without keys"
         return "each effect once, after a decision" if self.has_decided else "each effect once"
@@ -495,26 +416,6 @@ def slow(cell):
     cell.succeed()
 
 
-def kill_before(cell):
-    assert cell.kill(cell.victim()) == -signal.SIGKILL
-    assert cell.effects() == 0
-    cell.respond(None)
-    cell.start_service()
-
-
-def kill_after(cell):
-    cell.take_effect()
-    assert cell.kill(cell.victim()) == -signal.SIGKILL
-    cell.respond(200)
-    cell.wait(cell.effects, "the effect")
-    cell.start_service()
-
-
-def kill_at_call(cell):
-    assert cell.kill(cell.victim()) == -signal.SIGKILL
-    cell.start_service()
-
-
 def sigterm(cell):
     process = cell.victim()
     process.terminate()
@@ -531,21 +432,11 @@ def sigterm(cell):
     cell.start_service()
 
 
-def refusal(cell):
-    assert cell.effects() == 0
-    cell.respond(429)
-
-
-def error_after(cell):
-    cell.take_effect()
-    cell.respond(500)
-    if cell.recipe.table:
-        cell.wait(lambda: cell.backends("wait_event = 'SyncRep'", "pg_terminate_backend(pid)"), "the commit")
-    cell.wait(cell.effects, "the effect")
-
-
 def restore(cell):
-    repeat_later(cell)
+    cell.succeed()
+    cell.settle()
+    assert cell.effects() == 1
+
     cell.member.kill()
     shutil.rmtree(cell.member.data)
     cell.run(f"tenure restore backup --data-dir {cell.member.data} --name {cell.member.name} --replace --no-hold")
@@ -557,74 +448,26 @@ def restore(cell):
     cell.request()
 
 
-def next_day(cell):
-    if cell.target.call:  # A job is only delivered again if its acknowledgement is lost.
-        cell.kill(cell.victim())
-    else:
-        repeat_later(cell)
-        cell.requests.clear()
-    cell.let_a_day_pass()
-    if cell.target.call:
-        cell.start_service()
-
-
-def next_day_unknown(cell):
-    if cell.recipe.queue:  # After an error, a worker would retry on the same day.
-        cell.take_effect()
-        cell.kill(cell.victim())
-        cell.respond(200)
-    else:
-        error_after(cell)
-        cell.settle()
-    cell.let_a_day_pass()
-    cell.start_service()
-
-
-def repeat_at_once(cell):
-    cell.overlap()
-    cell.succeed()
-
-
-def repeat_later(cell):
-    cell.succeed()
-    cell.settle()
-    assert cell.effects() == 1
-
-
 # The longest come first.
-MISHAPS = restart, hang, slow, kill_before, kill_after, kill_at_call, sigterm, refusal, error_after, restore
-MISHAPS += next_day_unknown, next_day, repeat_at_once, repeat_later
+MISHAPS = restart, hang, slow, sigterm, restore
 
 
 def targets(recipe, mishap):
-    """Yields the label and the target of each cell."""
-    label = mishap.__name__.replace("_", "-")
-    if mishap in (next_day, next_day_unknown) and not recipe.relies_on_keys():
+    """Yields the label of each cell, and the step at which its mishap strikes."""
+    if not isinstance(recipe, Job):
+        yield mishap.__name__, None
         return
 
-    if not isinstance(recipe, Job):
-        if mishap is not kill_at_call:
-            yield label, Target()
-    elif mishap is next_day:
-        yield label, Target(call="queues:ack")
-    elif mishap is kill_at_call:
-        for step, kind in recipe.steps.items():
-            for call in "begin", "fail" if kind == DECLINED else "complete":
-                yield f"{step}-kill-at-{call}", Target(call=f'idempotency:{call}.*"{re.escape(step)}@')
-        for call in *recipe.calls, "queues:ack":
-            yield f"kill-at-{call.split(':')[1]}", Target(call=call)
-    else:
-        for step, kind in recipe.steps.items():
-            needs_effect = mishap not in (kill_before, sigterm, refusal)
-            if kind in (KEYED, UNKEYED) or (kind == DECLINED and not needs_effect):
-                yield f"{step}-{label}", Target(step)
+    for step, kind in recipe.steps.items():
+        if kind != DECLINED or mishap is sigterm:
+            yield f"{step}-{mishap.__name__}", step
 
 
-def run_cell(name, recipe, mishap, target, command, files):
+def run_cell(name, recipe, mishap, step, command, files):
     # The key of a cron job is the date, which must not change during the cell.
     if "cron" in name and (until_midnight := -time.time() % 86400) < 2 * LIMIT:
         time.sleep(until_midnight)
-    with (JobCell if isinstance(recipe, Job) else Cell)(recipe, command, target) as cell:
+    with (JobCell if isinstance(recipe, Job) else Cell)(recipe, command, step) as cell:
         try:
             with starting:
                 cell.start(files)
@@ -645,16 +488,13 @@ def main():
     parser.add_argument("filter", nargs="?", default="", help="a regular expression for LANGUAGE/RECIPE/MISHAP")
     parser.add_argument("--sample", action="store_true", help="run a few cells that wait for no lease")
     parser.add_argument("--jobs", type=int, default=100, help="how many cells run at once")
-    parser.add_argument("--recipes", metavar="FILE", help="run the RECIPES of this Python file instead")
     arguments = parser.parse_args()
-    check_that_all_are_known()
-    known = runpy.run_path(arguments.recipes)["RECIPES"] if arguments.recipes else RECIPES
     cells = {}
     for mishap in MISHAPS:
-        for recipe in known:
-            for label, target in targets(recipe, mishap):
+        for recipe in RECIPES:
+            for label, step in targets(recipe, mishap):
                 if not (recipe.without and re.match(recipe.without[0], label)):
-                    cells[f"{recipe.name}/{label}"] = recipe, mishap, target
+                    cells[f"{recipe.name}/{label}"] = recipe, mishap, step
     cells = {it: cells[it] for it in (SAMPLE if arguments.sample else cells) if re.search(arguments.filter, it)}
     with contextlib.ExitStack() as stack:
         files = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -665,8 +505,8 @@ def main():
         pool = concurrent.futures.ThreadPoolExecutor(arguments.jobs)
         stack.callback(pool.shutdown, cancel_futures=True)
         runs = {
-            name: pool.submit(run_cell, name, recipe, mishap, target, commands[recipe.name], files / recipe.name)
-            for name, (recipe, mishap, target) in cells.items()
+            name: pool.submit(run_cell, name, recipe, mishap, step, commands[recipe.name], files / recipe.name)
+            for name, (recipe, mishap, step) in cells.items()
         }
         outcomes = collections.Counter(it.result() for it in runs.values() if not it.exception())
     for outcome, count in outcomes.most_common():

@@ -3,10 +3,11 @@
 import nodemailer from "nodemailer";
 import Stripe from "stripe";
 
-const { hostname: host, port } = new URL(process.env.STRIPE_URL);
-// The library's own retries would hide most mishaps from the recipe.
-const stripe = new Stripe("sk_test_1", { host, port, protocol: "http", maxNetworkRetries: 0 });
-const mailer = nodemailer.createTransport({ host, port: process.env.SMTP_PORT });
+const { hostname: host, port } = new URL(process.env.PROVIDER);
+const timeout = 1000 * process.env.PROVIDER_TIMEOUT;
+// The library's own retries would hide most faults from the recipe.
+const stripe = new Stripe("sk_test_1", { host, port, protocol: "http", timeout, maxNetworkRetries: 0 });
+const mailer = nodemailer.createTransport({ host, port: process.env.SMTP_PORT, socketTimeout: timeout });
 
 export const CardError = Stripe.errors.StripeCardError;
 

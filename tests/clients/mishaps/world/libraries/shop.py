@@ -6,8 +6,13 @@ import smtplib
 import stripe
 
 CardError = stripe.CardError
-# The library's own retries would hide most mishaps from the recipe.
-client = stripe.StripeClient("sk_test_1", base_addresses={"api": os.environ["STRIPE_URL"]}, max_network_retries=0)
+TIMEOUT = float(os.environ["PROVIDER_TIMEOUT"])
+client = stripe.StripeClient(
+    "sk_test_1",
+    base_addresses={"api": os.environ["PROVIDER"]},
+    http_client=stripe.RequestsClient(timeout=TIMEOUT),
+    max_network_retries=0,  # so that every fault reaches the recipe
+)
 
 
 def pay(order, key):
@@ -16,5 +21,5 @@ def pay(order, key):
 
 
 def send_mail(order):
-    with smtplib.SMTP("127.0.0.1", int(os.environ["SMTP_PORT"]), "localhost") as server:
+    with smtplib.SMTP("127.0.0.1", int(os.environ["SMTP_PORT"]), "localhost", TIMEOUT) as server:
         server.sendmail("shop@example.org", "ann@example.org", f"Subject: Order {order}\n\nThank you.")

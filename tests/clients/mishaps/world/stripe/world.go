@@ -4,15 +4,20 @@ package world
 import (
 	"context"
 	"errors"
+	"net/http"
 	"os"
+	"time"
 
 	"github.com/stripe/stripe-go/v85"
 )
 
+var timeout, _ = time.ParseDuration(os.Getenv("PROVIDER_TIMEOUT") + "s")
+
 var client = stripe.NewClient("sk_test_mishaps", stripe.WithBackends(stripe.NewBackendsWithConfig(
 	&stripe.BackendConfig{
-		URL:               stripe.String(os.Getenv("STRIPE_URL")),
-		MaxNetworkRetries: stripe.Int64(0), // so that every mishap reaches the step
+		URL:               stripe.String(os.Getenv("PROVIDER")),
+		HTTPClient:        &http.Client{Timeout: timeout},
+		MaxNetworkRetries: stripe.Int64(0), // so that every fault reaches the step
 	},
 )))
 
