@@ -11,7 +11,6 @@ STRIPE = """[provider.PROVIDER."POST /v1/payment_intents"]
 key = "Idempotency-Key"
 forgets = "24h"
 decline = 402
-reply = '{"amount": 3000, "confirm": true}'
 """
 MAIL = '[provider.PROVIDER."POST /mail"]\n'
 # The key is the report's name, so it is never forgotten: a report replaces an earlier one.

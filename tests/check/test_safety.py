@@ -168,6 +168,7 @@ def test_a_call_that_the_file_lacks_gets_a_line_to_paste(tmp_path):
         (script(f"test -e again && {CHARGE}; touch again; {CHARGE} -H Other:1 -d a=1") + "[provider.BANK]\n"
          '"POST /charges" = {}', "two runs without a fault differ"),
         (script(CHARGE) + "state = 'date +%N'\n" + KEYED, "`state` differs"),
+        (script(CHARGE) + "state = 'yes'\n" + KEYED, "more than 1 MiB"),
         (script(CHARGE) + "setup = 'echo no database; exit 3'\n" + KEYED, "no database"),
         (script(CHARGE) + "allow = [1]\n" + KEYED, "nothing listens on 127.0.0.1:1"),
     ],

@@ -108,6 +108,10 @@ pub(crate) fn from_denial(refusal: &tenure_machine::RuleError) -> Status {
         // This error makes etcd clients log in again.
         return INVALID_AUTH_TOKEN.into();
     }
+    if has("protected_znodes") {
+        // etcd has no such error, and no login would help.
+        return Status::new(Code::PermissionDenied, refusal.reason.to_string());
+    }
     if has("user") { PERMISSION_DENIED.into() } else { USER_EMPTY.into() }
 }
 

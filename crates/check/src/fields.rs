@@ -16,7 +16,7 @@ pub(crate) fn parse_body(content_type: &str, body: &[u8]) -> Value {
         return json;
     }
     if content_type.starts_with("application/x-www-form-urlencoded") {
-        return parse_form(body);
+        return with_types(parse_form(body));
     }
 
     // A multipart body has a new boundary each time.
@@ -25,6 +25,21 @@ pub(crate) fn parse_body(content_type: &str, body: &[u8]) -> Value {
         text = text.replace(boundary.trim_matches('"'), "");
     }
     serde_json::json!({ "body": text })
+}
+
+/// A typed SDK expects `amount=30` to come back as a number. Nested values, such as metadata, stay
+/// text.
+fn with_types(mut form: Value) -> Value {
+    for value in form.as_object_mut().into_iter().flat_map(Map::values_mut) {
+        let typed = value.as_str().and_then(|text| {
+            let typed = serde_json::from_str::<Value>(text).ok()?;
+            ((typed.is_i64() || typed.is_boolean()) && text.trim() == text).then_some(typed)
+        });
+        if let Some(typed) = typed {
+            *value = typed;
+        }
+    }
+    form
 }
 
 /// Parses a form or a query, in which `metadata[order]` is a nested field.

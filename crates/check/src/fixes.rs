@@ -18,6 +18,9 @@ pub(crate) const UNDONE: &str = "Undo an effect only after a final failure, such
     any other error, the work runs again and takes the effect for done. In a job, catch only \
     `FailedError`, and make the undoing a step or a cleanup.";
 
+pub(crate) const NOT_UNDONE: &str = "After a decline, undo the order's earlier effects. In a job, \
+    catch `FailedError` and make the undoing a step, or give its queue a cleanup.";
+
 pub(crate) const EXTRA: &str = "The program acts on an error although a retry may still succeed. Do \
     that only after a final failure. If this call is harmless, set `harmless = true` on its route.";
 

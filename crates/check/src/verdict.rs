@@ -57,9 +57,28 @@ pub(crate) fn judge_decline(
     } else if let Some(stuck) = seen.stuck.as_ref().filter(|_| !is_unknown(seen)) {
         format!("Endless retries: after a decline of {route}, {stuck}.")
     } else {
-        return Ok(());
+        return judge_undoing(file, seen);
     };
     fail(Kind::EndlessRetries, summary, fixes::ENDLESS_RETRIES)
+}
+
+/// A refused order must keep no effect that the file knows how to undo.
+fn judge_undoing(file: &CheckFile, seen: &Observation) -> Verdict {
+    let refusal = seen.responses.iter().find(|it| it.class == ResponseClass::Refusal);
+    let Some(refusal) = refusal.filter(|_| !is_unknown(seen)) else { return Ok(()) };
+
+    let routes = || seen.effects.iter().map(|effect| effect.route);
+    let undone = || routes().filter_map(|route| file.routes[route].undoes);
+    let remains = |route: &RouteId| {
+        routes().filter(|it| it == route).count() > undone().filter(|it| it == route).count()
+    };
+    let Some(route) = file.routes.iter().filter_map(|route| route.undoes).find(remains) else {
+        return Ok(());
+    };
+
+    let (response, effect) = (&refusal.description, &file.routes[route].name);
+    let summary = format!("Declined, but done: {response}, but {effect} is not undone.");
+    fail(Kind::PaidButDeclined, summary, fixes::NOT_UNDONE)
 }
 
 /// Whether the run has left a decision to a person.
@@ -440,6 +459,14 @@ mod tests {
         };
 
         assert_eq!([passes(Some(1)), passes(None)], [true, false]);
+    }
+
+    #[test]
+    fn a_decline_must_undo_what_the_file_can_undo() {
+        let file = CheckFile::parse(FILE).unwrap();
+        let passes = |effects| judge_decline(&file, 3, 1, &run(&file, effects, 402, 1)).is_ok();
+
+        assert_eq!(["charges", "charges refunds", "status"].map(passes), [false, true, true]);
     }
 
     #[test]

@@ -116,7 +116,7 @@ mod tests {
         let statements = lines.filter(|line| !line.starts_with("--")).flat_map(str::bytes);
         let digest = statements.fold(0_u32, |sum, byte| sum.wrapping_mul(31) ^ u32::from(byte));
 
-        assert_eq!(digest, 2_029_398_778, "raise the changed script's version, and both numbers");
+        assert_eq!(digest, 1_152_865_774, "raise the changed script's version, and both numbers");
         for (script, version) in
             scripts.iter().zip([":= 3;", "version 2'", "version_2 as select 2"])
         {

@@ -30,7 +30,7 @@ pub(crate) fn why_ignored(keyword: &str, schema: &Map<String, Value>) -> Option<
 
     let advice = match suggestion(keyword, known()) {
         Some(name) => format!("Did you mean `{name}`?"),
-        None => "A field belongs into `properties`.".to_owned(),
+        None => "Remove it, or move it into `properties` if it is a field.".to_owned(),
     };
     Some(format!(
         "unknown keyword, which would check nothing. {advice} Your own keywords must begin with `x-`"
@@ -71,7 +71,7 @@ mod tests {
             ("additional_properties", "`additionalProperties`"),
             ("maxlen", "`maxLength`"),
             ("ref", "`$ref`"),
-            ("percent", "belongs into `properties`"),
+            ("percent", "into `properties`"),
             ("then", "without `if`"),
         ] {
             let schema = json!({ "properties": { "a": { "items": { slip: {} } } } });

@@ -426,8 +426,10 @@ impl Run {
             let job = job.ok().and_then(|reply| reply.job).unwrap_or_default();
             let status = if job.state.is_empty() { "done" } else { &job.state };
             let detail = if class == ResponseClass::Success { &job.result } else { &job.reason };
-            let description =
-                format!("the job is {status} {}", self.excerpt(detail)).trim_end().to_owned();
+            let description = match self.excerpt(detail) {
+                detail if detail.is_empty() => format!("the job is {status}"),
+                detail => format!("the job is {status} ({detail})"),
+            };
 
             self.tell("Tenure", Mark::Plain, description.clone());
             let fields = flatten(&parse_body("", job.result.as_bytes()));

@@ -28,7 +28,7 @@ const OUTPUTS_MAX: usize = 5;
 /// How long the output of an ended process may still take. Its children may keep the pipes open.
 const OUTPUT_WAIT: Duration = Duration::from_millis(200);
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
-const STATE_BYTES_MAX: usize = 1 << 20;
+const COMMAND_BYTES_MAX: u64 = 1 << 20;
 /// How long a request to an allowed port counts as work. After that, it probably waits for a lock.
 const PORT_REQUEST_BUSY: Duration = Duration::from_millis(500);
 
@@ -346,11 +346,6 @@ impl Run {
     pub(super) async fn user_state(&self) -> Result<Option<String>> {
         let Some(command) = &self.file.state else { return Ok(None) };
         let state = self.output_of("state", command).await?;
-
-        ensure!(
-            state.len() <= STATE_BYTES_MAX,
-            "`state` prints more than 1 MiB: select only the rows of $ID"
-        );
         Ok(Some(self.without_ids(state.trim())))
     }
 
@@ -360,9 +355,17 @@ impl Run {
         let mut shell = self.shell(command);
         shell.stdout(std::fs::File::create(&files[0])?).stderr(std::fs::File::create(&files[1])?);
 
-        let status = timeout(COMMAND_LIMIT, shell.kill_on_drop(true).status()).await;
-        let status = status
-            .with_context(|| format!("`{field}` has not ended within {COMMAND_LIMIT:?}"))??;
+        let is_flooding = |_: &State| {
+            files.iter().any(|file| file.metadata().is_ok_and(|it| it.len() > COMMAND_BYTES_MAX))
+        };
+        let status = tokio::select! {
+            status = shell.kill_on_drop(true).status() => Some(status?),
+            _ = self.wait_until(COMMAND_LIMIT, is_flooding) => None,
+        };
+        ensure!(!is_flooding(&self.lock()), "`{field}` prints more than 1 MiB: make it print less");
+        let status =
+            status.with_context(|| format!("`{field}` has not ended within {COMMAND_LIMIT:?}"))?;
+
         let [stdout, stderr] = files.map(|file| std::fs::read(file).unwrap_or_default());
         if !status.success() {
             bail!("`{field}` has failed ({status}):\n{}", last_lines(&[stdout, stderr].concat()));

@@ -117,7 +117,8 @@ fn command_line(args: &CheckArgs) -> String {
     command
 }
 
-/// A terminal gets one line that changes, and a log gets one line for each phase.
+/// A terminal gets one line that changes, and a log gets one for each phase and for every
+/// twentieth run.
 #[derive(Default)]
 struct ProgressLine(Cell<Option<std::mem::Discriminant<Progress>>>);
 
@@ -126,11 +127,8 @@ impl ProgressLine {
         let is_terminal = std::io::stderr().is_terminal();
         let text = match progress {
             Progress::CleanRuns => "Running the program without a fault".to_owned(),
-            Progress::Faults { finished, total } if is_terminal => {
+            Progress::Faults { finished, total } => {
                 format!("Running it with one fault at a time: {finished}/{total}")
-            }
-            Progress::Faults { total, .. } => {
-                format!("Running it with one fault at a time: {total} in all")
             }
             Progress::RepeatingFailure => "Confirming each failure in a run of its own".to_owned(),
         };
@@ -138,7 +136,9 @@ impl ProgressLine {
         let phase = Some(std::mem::discriminant(&progress));
         if is_terminal {
             let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
-        } else if self.0.replace(phase) != phase {
+        } else if self.0.replace(phase) != phase
+            || matches!(progress, Progress::Faults { finished, .. } if finished % 20 == 0)
+        {
             err!("{text}");
         }
     }

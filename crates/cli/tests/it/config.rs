@@ -518,7 +518,7 @@ fn bad_input_over_http_changes_nothing() {
     check("/v1/configs:publish", &large, 413, "TOO_LARGE");
     check("/v1/configs:rollback", r#"{"key": "a/b"}"#, 400, "INVALID");
     check("/v1/configs:rollback", r#"{"key": "a/b", "version": "7"}"#, 404, "NOT_FOUND");
-    check("/v1/configs:set-schema", r#"{"key": "none", "schema": "true"}"#, 404, "NOT_FOUND");
+    check("/v1/configs:set-schema", r#"{"key": "none", "schema": ""}"#, 404, "NOT_FOUND");
     check(
         "/v1/configs:set-schema",
         r#"{"key": "a/b", "schema": "true", "expect_schema": "3"}"#,

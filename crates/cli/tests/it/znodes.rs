@@ -307,9 +307,10 @@ fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
     for user in ["root", "dev", "ops"] {
         call(&server, "users:add", json!({"name": user, "password": "secret", "roles": [user]}));
     }
-    call(&server, "access:enable", json!({"observe": true}));
+    let data = server.directory.path().join("data").display().to_string();
+    ok(at, &["access", "enable", "--observe", "--data-dir", &data]);
     acl_holds("");
-    call(&server, "access:enable", json!({}));
+    ok(at, &["access", "enable", "--data-dir", &data]);
     acl_holds("dev");
     denied(ask("", "nodes:get", json!({"path": "/app"})), "login");
     assert_eq!(

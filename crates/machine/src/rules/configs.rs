@@ -568,18 +568,22 @@ impl Read for v1::ConfigGetRequest {
         let version = match self.version {
             None => {
                 let message = config.message_for_instance(&self.key, &self.instance, &self.labels);
-                message.ok_or_else(|| missing(&self.key).fact("version", config.newest))?
+                let has_only_schema = self.schema && config.newest == 0 && config.schema.is_some();
+                if message.is_none() && !has_only_schema {
+                    return Err(missing(&self.key).fact("version", config.newest));
+                }
+                message
             }
             Some(number) => {
                 let version = view.machine.config_version(view.namespace, &self.key, number);
                 let version = version.ok_or_else(|| not_kept(&self.key, number))?;
-                config.to_message(&self.key, version, true)
+                Some(config.to_message(&self.key, version, true))
             }
         };
 
         let schema = config.schema.as_ref().filter(|_| self.schema);
         Ok(v1::ConfigGetReply {
-            version: Some(version),
+            version,
             schema: config.schema_number(),
             schema_text: schema.map(|schema| text(&schema.text)).unwrap_or_default(),
             candidate_version: config.candidate_number(),

@@ -241,7 +241,7 @@ impl Machine {
         let reason = "this would reveal znodes that ACLs protect, and access control is not on. \
             Run `tenure access enable` or `tenure member` on the machine of a member, and add \
             `--data-dir DIR` with that member's directory";
-        Err(RuleError::new(RuleErrorCode::Denied, reason))
+        Err(RuleError::new(RuleErrorCode::Denied, reason).fact("protected_znodes", true))
     }
 
     fn is_protected_only_by_acls(&self) -> bool {

@@ -999,7 +999,7 @@ pub struct ConfigGetRequest {
     /// The instance's labels, each as `name=value`, which roll-outs select by: at most 4 KiB in total.
     #[prost(string, repeated, tag = "4")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Return the text of the schema, too.
+    /// Return the text of the schema, too. A key that has only a schema then has no `version`.
     #[prost(bool, tag = "5")]
     pub schema: bool,
     #[prost(bool, tag = "6")]

@@ -54,6 +54,8 @@ pub(super) async fn put(client: &Client, queue: &str, mut template: v1::NewJob) 
     tenure_client::check_once_key(&format!("{}/{total}", template.key))?;
     let list = List { client, queue, template, has_own_key };
 
+    tokio::spawn(exit_if_stop_hangs(stop_signal()?, list.key_flag()));
+
     let mut report = Report::new();
     let mut lines = lines.iter().peekable();
     let mut result = Ok(());
@@ -91,6 +93,15 @@ fn stop_signal() -> io::Result<impl Future<Output = Failure>> {
         };
         Failure::new(128 + kind.as_raw_value() as u8, "stopped by a signal")
     })
+}
+
+/// The command cannot stop by itself while nothing reads its output.
+async fn exit_if_stop_hangs(stop: impl Future<Output = Failure>, key_flag: String) {
+    let stopped = stop.await;
+    sleep(4 * STOP_WAIT).await;
+
+    err!("error: stopped with an incomplete report: repeat the same lines with {key_flag}");
+    std::process::exit(stopped.exit.into());
 }
 
 async fn read_lines() -> Result<Lines, Failure> {
@@ -177,7 +188,10 @@ impl List<'_> {
             Some(Err(error)) => {
                 report.print(unknown.filter(|_| error.outcome() != Outcome::NotApplied));
                 return Err(match error.code() {
-                    Some(Code::Mismatch) => Failure::from(error).hint(CHANGED_LIST),
+                    Some(Code::Mismatch) => {
+                        let message = "a job has the key of a line, but other content".to_owned();
+                        Failure { message, ..error.into() }.hint(CHANGED_LIST)
+                    }
                     _ => error.into(),
                 });
             }
