@@ -216,9 +216,10 @@ def refund_in_catch():
             return job.step(name, post, on_unknown="retry", fails_with=Declined)
 
         step("charge", "/charges")
+        caught = tenure().FailedError if IS_FIXED else BaseException
         try:
             step("ship", "/orders/1/shipments")
-        except tenure().FailedError if IS_FIXED else BaseException:
+        except caught:
             if IS_FIXED:
                 step("refund", "/refunds")
             else:

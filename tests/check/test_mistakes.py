@@ -4,6 +4,7 @@ import shlex
 from typing import NamedTuple
 
 import pytest
+
 from checking import JOB, REQUEST, ROOT, report, run, shop
 
 KEYED = '[provider.BANK]\n"POST /charges" = { key = "Key" }\n'

@@ -10,6 +10,7 @@ import tomllib
 import uuid
 
 import pytest
+
 from checking import JOB, REQUEST, environment, refusal, report, run, shop
 from launch import TENURE, until
 

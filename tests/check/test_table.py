@@ -13,7 +13,7 @@ PROVIDERS = {
     "lookup": '"POST /charges" = {}\n"GET /charges" = { finds = "POST /charges" }',
     "neither": '"POST /charges" = {}',
 }
-# Each mistake has the provider at which it does harm, the run that shows it, and that run's failure.
+# For each mistake: the provider at which it does harm, the run that shows it, and its failure.
 FOUND = {
     "check_then_insert": ("neither", "duplicate:port-{port}:3", "twice"),
     "charge_in_transaction": ("neither", "kill-after:post-charges:1", "twice"),
