@@ -755,6 +755,7 @@ mod tests {
         // The commands that this script cannot test: they need another member, a file, users, a
         // database, a stopped job or a ZooKeeper client, or never exit.
         let elsewhere = [
+            "check",
             "member",
             "backup",
             "restore",

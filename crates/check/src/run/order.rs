@@ -352,8 +352,9 @@ impl Run {
             _ => None,
         });
         let of_others = dues
-            .chain(state.ledger.next_arrival())
-            .map(|at| (at.saturating_sub(now), String::new()));
+            .map(|at| at.saturating_sub(now))
+            .chain(state.ledger.next_arrival().map(|at| at.saturating_sub(state.skipped)))
+            .map(|time| (time, String::new()));
 
         Ok(match of_others.chain(of_tenure).min() {
             Some((Duration::ZERO, reason)) if reason.is_empty() => Next::Wait,

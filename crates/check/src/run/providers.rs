@@ -148,8 +148,8 @@ impl Run {
                 tell_fault(&format!(
                     "{subject}: the connection breaks, but the call is on its way"
                 ));
-                let arrival = self.now() + LATE_EFFECT;
-                self.lock().ledger.delay(call, arrival);
+                let state = &mut *self.lock();
+                state.ledger.delay(call, state.skipped + LATE_EFFECT);
                 return Ok(None);
             }
             Some(Fault::Duplicate) => self.hold_for_duplicate(process, &subject).await,
@@ -203,9 +203,10 @@ impl Run {
         Ok(())
     }
 
+    /// Only skipped time counts, so even a slow retry comes before the late call.
     pub(super) fn deliver_late_call(&self) {
-        let now = self.now();
-        let arrived = self.lock().ledger.take_arrived(now);
+        let skipped = self.lock().skipped;
+        let arrived = self.lock().ledger.take_arrived(skipped);
         if let Some(call) = arrived {
             self.deliver("late call", &call, None);
         }

@@ -377,7 +377,7 @@ fn a_stranger_cannot_get_round_an_acl_through_access_control_or_a_new_member() {
         ZooKeeperClient::connect(&server.logged_address("clients of ZooKeeper connect to "));
     let data = server.directory.path().join("data").display().to_string();
     let at = &server.address;
-    ok(at, &["user", "add", "root", "--no-password"]);
+    call(&server, "users:add", json!({"name": "root", "password": "secret", "roles": ["root"]}));
     let add = ["member", "add", "b", "--peer", "127.0.0.1:1", "--learner"];
     client.create_all(&["/secret"], b"hidden", SECRET, 0);
 
