@@ -67,7 +67,7 @@ MISTAKES = {
 }
 
 
-SAMPLE = ["new_key", "behind_gate", "webhook", "refund_in_catch", "hasty_settle", "unfenced_report"]
+SAMPLE = ["behind_gate", "webhook", "mail_outside_step", "hasty_settle", "unfenced_report"]
 
 
 @pytest.mark.parametrize(
@@ -111,6 +111,5 @@ def test_the_example_fails_and_the_printed_command_repeats_its_story():
     assert story.strip("\n") in (ROOT / "docs/guides/check.md").read_text()
 
 
-@pytest.mark.sample
 def test_the_protected_example_passes_even_without_namespaces():
     assert report(ROOT / "examples/check", None, "protected.toml", "--no-isolation")["passed"]

@@ -116,8 +116,10 @@ const SEEDS: [(Case, u64, u64); 19] = [
     (Case::OldShop, 1_000, 0),
 ];
 
-/// These all belong to the first tier. Every pair of events must meet in so many seeds.
+/// These all belong to the first tier.
 const SHOP_SEEDS: u64 = 350;
+/// Every pair of events must meet in this many seeds. The rarest needs more than the first tier.
+const SHOP_COVERAGE_SEEDS: u64 = 2_000;
 
 impl Case {
     /// Runs one seed of this case, and returns its counts or the reason for its failure.
@@ -285,7 +287,7 @@ fn main() -> ExitCode {
                 summary.run(case, first_varying..first_varying + varying, tier, trace);
             }
         }
-        if case == Case::Shop && summary.passed - passed_before >= SHOP_SEEDS {
+        if case == Case::Shop && summary.passed - passed_before >= SHOP_COVERAGE_SEEDS {
             for pair in shop::missing_events(&summary.counts) {
                 println!("FAIL no order has met {pair}");
                 summary.failed += 1;
