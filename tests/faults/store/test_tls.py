@@ -48,7 +48,6 @@ CASES = [
     # Revocation
     ("server", "sslrootcert=ours.crt sslcrl=empty.crl", BOTH),
     ("server", "sslrootcert=ours.crt sslcrl=revoked.crl", NEITHER),
-    ("server", "sslrootcert=ours.crt sslcrl=revoked-root.crl", NEITHER),
     ("server", "sslrootcert=ours.crt sslcrl=expired.crl", NEITHER),
     ("server", "sslrootcert=ours.crt sslcrl=appended.crl", NEITHER),
     ("server", "sslrootcert=ours.crt sslcrl=intermediate.crl", NEITHER),
@@ -67,9 +66,6 @@ CASES = [
     ("self-signed-leaf", "sslmode=verify-full sslrootcert=self-signed-leaf.crt", BOTH),
     ("signed-by-leaf", "sslmode=verify-full sslrootcert=self-signed-leaf.crt", NEITHER),
     ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-signed.crl", BOTH),
-    ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-revoked.crl", NEITHER),
-    ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-expired.crl", NEITHER),
-    ("self-signed", "sslrootcert=self-signed.crt sslcrl=empty.crl", NEITHER),
     ("for-servers", "sslrootcert=for-servers.crt", BOTH),
     ("for-clients", "sslrootcert=for-clients.crt", NEITHER),
     ("signer", "sslrootcert=signer.crt", NEITHER),
@@ -251,6 +247,21 @@ def who_connects(server, member, parameters):
 def test_a_member_is_as_strict_as_psql(server, member, certificate, parameters, expected):
     server.present(certificate)
     assert who_connects(server, member, parameters) == expected
+
+
+@pytest.mark.parametrize(
+    "certificate, parameters",
+    [
+        ("server", "sslrootcert=ours.crt sslcrl=revoked-root.crl"),
+        ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-revoked.crl"),
+        ("self-signed", "sslrootcert=self-signed.crt sslcrl=self-expired.crl"),
+        ("self-signed", "sslrootcert=self-signed.crt sslcrl=empty.crl"),
+    ],
+)
+def test_a_member_checks_the_revocation_of_the_root(server, member, certificate, parameters):
+    """Whether psql does so depends on its build."""
+    server.present(certificate)
+    assert "member" not in who_connects(server, member, parameters)
 
 
 @pytest.mark.parametrize(

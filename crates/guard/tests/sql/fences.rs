@@ -512,12 +512,12 @@ async fn a_router_sends_the_guard_to_the_primary<DB: TestDialect>() {
 async fn a_check_that_is_switched_off_stops_stale_tokens_all_the_same<DB: TestDialect>() {
     let home = home::<DB>().await;
     let mut line = home.connect().await;
-    line.run(if DB::KIND == "mysql" {
-        "set check_constraint_checks = 0"
-    } else {
-        "pragma ignore_check_constraints = on"
-    })
-    .await;
+    // The real MySQL cannot switch checks off.
+    if DB::KIND == "sqlite" {
+        line.run("pragma ignore_check_constraints = on").await;
+    } else if !crate::servers::is_real_mysql() {
+        line.run("set check_constraint_checks = 0").await;
+    }
     // With an empty `sql_mode`, MySQL accepts invalid values without an error.
     if DB::KIND == "mysql" {
         line.run("set sql_mode = ''").await;

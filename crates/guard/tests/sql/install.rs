@@ -159,6 +159,9 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: TestDialect>() {
     };
     if DB::KIND == "sqlite" {
         dump.arg(".dump --data-only");
+    } else if crate::servers::is_real_mysql() {
+        // Both databases are on one server, which has the dump's transactions already.
+        dump.arg("--set-gtid-purged=off");
     }
     let dump = dump.output().unwrap_or_else(|error| panic!("{dump:?}: {error}"));
     assert!(dump.status.success(), "{dump:?}");
@@ -387,7 +390,8 @@ async fn change_procedures<DB: TestDialect>(home: &TestDatabase<DB>, comment: &s
 async fn only_the_explicit_script_replaces_procedures<DB: TestDialect>() {
     let home = home::<DB>().await;
     home.connect().await.run("call tenure_fence('r', 34, null, null)").await;
-    change_procedures(&home, "").await;
+    // Version 1 had no comment, but the real MySQL cannot remove one.
+    change_procedures(&home, if crate::servers::is_real_mysql() { "1" } else { "" }).await;
 
     let warning =
         on_database::<DB>("mariadb", &["-e", DB::PACK.sql()], &home.url).output().unwrap();

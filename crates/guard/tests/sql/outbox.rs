@@ -456,15 +456,23 @@ async fn large_rows_are_sent_in_several_calls<DB: TestDialect>() {
 
 // ---- Backlogs ----
 
-/// MariaDB counts the rows that are read from each table. `bench outbox` measures PostgreSQL.
+/// MySQL and MariaDB count the rows that are read from each table. `bench outbox` measures PostgreSQL.
 async fn a_sweep_skips_the_rows_that_are_not_due<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let mut database = home.connect().await;
     let renewals = "insert into tenure_outbox (queue, payload, send_at_unix_ms)
-                    select 'renewals', '', 4000000000000 + seq from seq_1_to_5000";
+                    with recursive n (i) as (select 0 union all select i + 1 from n where i < 70)
+                    select 'renewals', '', 4000000000000 + a.i * 100 + b.i from n a, n b";
     database.run(renewals).await;
     database.run("analyze table tenure_outbox").await;
-    database.run("set global userstat = 1").await;
+    let rows_read = if crate::servers::is_real_mysql() {
+        "select cast(count_fetch as char) from performance_schema.table_io_waits_summary_by_table
+         where object_schema = database() and object_name = 'tenure_outbox'"
+    } else {
+        database.run("set global userstat = 1").await;
+        "select cast(rows_read as char) from information_schema.table_statistics
+         where table_schema = database() and table_name = 'tenure_outbox'"
+    };
 
     let mut relay = relay(&home, &tenure);
     for payload in numbers(5) {
@@ -472,8 +480,6 @@ async fn a_sweep_skips_the_rows_that_are_not_due<DB: TestDialect>() {
         assert_eq!(relay.sweep().await.unwrap().sent, 1);
     }
 
-    let rows_read = "select cast(rows_read as char) from information_schema.table_statistics
-                     where table_schema = database() and table_name = 'tenure_outbox'";
     let rows_read: u64 = database.query_column(rows_read).await[0].parse().unwrap();
     assert!(rows_read < 1_000, "{rows_read}");
 }

@@ -9,6 +9,7 @@ use tenure_machine::{MemoryLevel, NamespaceId, RuleError, RuleErrorCode, Schedul
 use super::audit::{self, Problem};
 use super::client::{DONE, SETTLE_AGE, done};
 use super::cluster::Write;
+use super::events::Event;
 use super::orders::OrderId;
 use super::program::{MAILS, POOL, SCHEDULE, TAKEN, scope_of};
 use super::providers::Effect;
@@ -227,10 +228,9 @@ impl Shop {
             }
         }
 
-        if can_declare {
-            self.log(None, || "a deployment declares all changes".to_owned());
-            release.declare_all(self.now());
+        if can_declare && release.declare_all(self.now()) {
             self.release.set(release);
+            self.announce(Event::Deployment, "a deployment declares all changes");
         }
     }
 

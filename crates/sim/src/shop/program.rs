@@ -101,10 +101,13 @@ impl Release {
         self.0[change as usize].is_some_and(|it| it.declared_at.is_some())
     }
 
-    pub(super) fn declare_all(&mut self, now: u64) {
+    /// Returns whether a declaration was missing.
+    pub(super) fn declare_all(&mut self, now: u64) -> bool {
+        let was_missing = self.0.iter().flatten().any(|it| it.declared_at.is_none());
         for deployment in self.0.iter_mut().flatten() {
             deployment.declared_at.get_or_insert(now);
         }
+        was_missing
     }
 
     /// Whether all workers had this release at that time, with every change declared.

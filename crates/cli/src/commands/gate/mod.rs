@@ -23,7 +23,7 @@ use tenure_gate::scope_changes::ScopeCheck;
 use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record, noted_request};
 use tenure_server::{DirectoryError, Server, StartError};
 use tenure_wire::tenure::v1::{self, IdempotencyRecord};
-use tokio::net::TcpListener;
+use tokio::net::{TcpSocket, lookup_host};
 use tokio::signal::unix::SignalKind;
 
 use self::start_check::StartCheck;
@@ -46,6 +46,8 @@ const SERVERS_FILE: &str = "servers";
 const OWNS_RECORDS: &str = "owns-records";
 /// The state of a request with an unknown outcome.
 const UNKNOWN: &str = "needs-reconcile";
+/// How many connections may wait to be accepted.
+const BACKLOG: u32 = 1024;
 const HEADINGS: &str = "KEY, REQUEST, STATE, RESPONSE, SINCE, CALLER";
 
 /// The record of a request, and the status of the application's response.
@@ -281,9 +283,9 @@ async fn start(
     upstream: Upstream,
     settings: Settings,
 ) -> Result<Started, Failure> {
-    let listener = bind("--listen", &args.listen).await?;
-    let pages =
-        bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
+    let socket = bind("--listen", &args.listen).await?;
+    let admin_listen = args.admin_listen.as_deref().unwrap_or("127.0.0.1:0");
+    let pages = bind("--admin-listen", admin_listen).await?;
 
     let authority = upstream.authority();
     let servers = find_record_servers(common, args, &authority).await?;
@@ -302,7 +304,7 @@ async fn start(
 
     let records = endpoints.join(",");
     let command = command_for(common, &records, member.is_some())?;
-    let address = listener.local_addr()?;
+    let address = socket.local_addr()?;
     let pages_address = pages.local_addr()?;
     let flag = args.service.as_deref();
     let service = match &own_directory {
@@ -311,6 +313,11 @@ async fn start(
     };
     let check = ScopeCheck::new(&client, &service, &authority, &settings);
     let scope_check = StartCheck::begin(check, args.accept_change.clone()).await?;
+
+    // Only now, so that a balancer never takes a gate that refuses to start for a running one.
+    let listener = socket.listen(BACKLOG).map_err(unusable("--listen", &args.listen))?;
+    let pages = pages.listen(BACKLOG).map_err(unusable("--admin-listen", admin_listen))?;
+
     let (registered, others) =
         register_and_find_peers(&client, address, &service, &authority, member.is_some()).await;
 
@@ -384,11 +391,27 @@ fn describe_sharing(others: &[String], records: &str, service: &str) -> String {
     }
 }
 
-async fn bind(flag: &str, address: &str) -> Result<TcpListener, Failure> {
-    TcpListener::bind(address).await.map_err(|error| {
+/// Takes the first usable address of that name, and does not listen yet.
+async fn bind(flag: &str, name: &str) -> Result<TcpSocket, Failure> {
+    let mut bound = Err(std::io::ErrorKind::AddrNotAvailable.into());
+    for address in lookup_host(name).await.map_err(unusable(flag, name))? {
+        bound = bound.or_else(|_| bound_socket(address));
+    }
+    bound.map_err(unusable(flag, name))
+}
+
+fn unusable(flag: &str, address: &str) -> impl FnOnce(std::io::Error) -> Failure {
+    move |error| {
         Failure::usage(format!("{flag} {address}: {error}"))
             .hint(format!("{flag} 127.0.0.1:0 takes any free port"))
-    })
+    }
+}
+
+fn bound_socket(address: SocketAddr) -> std::io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 fn has_files(directory: &Path) -> bool {

@@ -1,10 +1,11 @@
 //! The name of a gate's service, under which it finds its keys.
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use super::{App, Gate};
-use crate::common::{Server, TENURE, isolated, ok, run_to_exit};
+use crate::common::{Server, TENURE, free_address, isolated, ok, run_to_exit};
 
 const UUID: &str = "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60";
 
@@ -150,6 +151,24 @@ fn a_gate_refuses_each_change_of_its_scopes_until_that_one_is_accepted() {
         gate.kill();
         gate.start_again();
     }
+}
+
+#[test]
+fn a_gate_takes_no_connection_while_it_may_still_refuse_to_start() {
+    let (silent_cluster, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), free_address());
+    let mut gate = isolated(&mut Command::new(TENURE))
+        .args(["gate", "http://127.0.0.1:1", "--service=shop", "--command-timeout=10m"])
+        .args(["--listen", &address, "--endpoints"])
+        .arg(format!("http://{}", silent_cluster.local_addr().unwrap()))
+        .spawn()
+        .unwrap();
+
+    let _first_read = silent_cluster.accept().unwrap();
+    let connection = TcpStream::connect(&address);
+    gate.kill().unwrap();
+    gate.wait().unwrap();
+
+    assert!(connection.is_err());
 }
 
 #[test]
