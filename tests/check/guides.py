@@ -435,7 +435,8 @@ WAITS = examples(
         "def fulfil(",
         """
         import shop
-        shop.start_payment, shop.send_survey, shop.ship = charge, None, lambda order: call("ship", order)
+        shop.start_payment = lambda order, key: charge(order, key) and key
+        shop.send_survey, shop.ship = None, lambda order: call("ship", order)
         shop.cancel_or_confirm = lambda payment: "paid" if find_receipt(payment) else "cancelled"
         CODE
         tenure.worker("orders", fulfil).run()
@@ -444,7 +445,8 @@ WAITS = examples(
     js=(
         "function fulfil(",
         """
-        const [startPayment, ship] = [pay, (order) => call("ship", order)];
+        const startPayment = (order, key) => pay(order, key).then(() => key);
+        const ship = (order) => call("ship", order);
         const cancelOrConfirm = async (payment) => ((await findReceipt(payment)) ? "paid" : "cancelled");
         CODE
         await client.worker("orders", fulfil);
@@ -456,7 +458,8 @@ WAITS = examples(
         var order string
         var ship = effect("ship")
         func startPayment(ctx context.Context, it tenure.Attempt) (string, error) {
-            return pay(ctx, order, it.EffectKey)
+            _, err := pay(ctx, order, it.EffectKey)
+            return it.EffectKey, err
         }
         func cancelOrConfirm(payment string) func(context.Context, tenure.Attempt) (string, error) {
             return func(context.Context, tenure.Attempt) (string, error) {
