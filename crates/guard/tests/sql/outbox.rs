@@ -456,7 +456,7 @@ async fn large_rows_are_sent_in_several_calls<DB: TestDialect>() {
 
 // ---- Backlogs ----
 
-/// MySQL and MariaDB count the rows that are read from each table. `bench outbox` measures PostgreSQL.
+/// The server counts the rows that are read from each table. `bench outbox` measures PostgreSQL.
 async fn a_sweep_skips_the_rows_that_are_not_due<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let mut database = home.connect().await;
