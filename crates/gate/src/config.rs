@@ -213,7 +213,16 @@ impl Route {
     /// Whether the gate must store nothing about the content of a request to this path, or of its
     /// response.
     pub(crate) fn is_secret(&self, path: &str) -> bool {
-        self.ignore_key.is_none() && !self.is_key_required() && is_login(path)
+        self.stores_logins() == Some(false) && is_login(path)
+    }
+
+    /// Whether a login is stored like any other request. `None` if the route ignores keys.
+    pub(crate) fn stores_logins(&self) -> Option<bool> {
+        match self.ignore_key {
+            Some(true) => None,
+            Some(false) => Some(true),
+            None => Some(self.is_key_required()),
+        }
     }
 
     pub(crate) fn is_random(&self, key: &str) -> bool {

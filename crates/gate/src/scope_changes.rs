@@ -1,9 +1,9 @@
 //! Keeps a gate from losing its keys through its own settings.
 //!
-//! `caller` and `scope_headers` are part of each scope. After a change, the gate would not find the
-//! earlier keys, and their retries would run again. So each service stores those settings, and a
-//! gate compares them with its own before it uses any key. The first gate of a service instead
-//! looks for keys under its application's address, which is the default name.
+//! Some settings, such as `caller`, decide a request's scope. After a change, the gate would not
+//! find the earlier keys, and their retries would run again. So each service stores those settings,
+//! and a gate compares them with its own before it uses any key. The first gate of a service
+//! instead looks for keys under its application's address, which is the default name.
 //!
 //! The settings are finished idempotency records, whose keys count from 1. So the permissions to
 //! read and write the service's keys cover them, and of two gates that store the same number, one
@@ -15,7 +15,7 @@
 //! scope of more than 1,024 bytes is a digest, which shows no service. A running gate does not
 //! notice that another has changed a route which had no keys yet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use http::Method;
@@ -24,8 +24,9 @@ use sha2::{Digest, Sha256};
 use tenure_client::http::scope;
 use tenure_client::{Client, Code, Error, Idempotent, StoredResult, v1};
 
-use crate::config::{CallerSource, Pattern, Route, Settings, normalize_path};
+use crate::config::{CallerSource, Pattern, Profile, Route, Settings, normalize_path};
 use crate::keyed::{SCOPE_PREFIX, is_second_record};
+use crate::logins::is_login;
 
 const FOREVER: Duration = Duration::from_hours(100 * 365 * 24);
 
@@ -57,6 +58,10 @@ struct RouteScope {
     path: Vec<String>,
     caller: Option<String>,
     scope_headers: Vec<String>,
+    is_webhook: bool,
+    // These two decide the content's digest, which is the scope of a caller without a name.
+    ignore_fields: BTreeSet<String>,
+    stores_logins: Option<bool>,
 }
 
 impl ScopeCheck {
@@ -129,7 +134,7 @@ impl ScopeCheck {
             let path = normalize_path(path.split("?sha256:").next()?);
 
             let (old, new) = (find(stored, &method, &path)?, find(&self.routes, &method, &path)?);
-            for difference in old.differences(new) {
+            for difference in old.differences(new, &path) {
                 examples
                     .entry(difference)
                     .or_insert_with(|| format!("{method} {}", path.escape_debug()));
@@ -203,19 +208,36 @@ impl RouteScope {
                 CallerSource::Check(pointer) => format!("check:{pointer}"),
             }),
             scope_headers: route.scope_headers.iter().map(ToString::to_string).collect(),
+            is_webhook: route.profile == Profile::Webhook,
+            ignore_fields: route.ignore_fields.iter().cloned().collect(),
+            stores_logins: route.stores_logins(),
         }
     }
 
-    /// Describes each setting that differs.
-    fn differences(&self, new: &Self) -> impl Iterator<Item = String> {
+    /// Describes each setting that differs for requests to this path.
+    fn differences(&self, new: &Self, path: &str) -> impl Iterator<Item = String> + use<> {
         let caller =
             |it: &Self| it.caller.as_ref().map_or("none".to_owned(), |it| format!("{it:?}"));
         let headers = |it: &Self| format!("{:?}", it.scope_headers);
-        let settings =
-            [("caller", caller(self), caller(new)), ("scope_headers", headers(self), headers(new))];
-
+        let profile = |it: &Self| if it.is_webhook { "webhook" } else { "another" }.to_owned();
+        let fields = |it: &Self| format!("{:?}", Vec::from_iter(&it.ignore_fields));
+        let settings = [
+            ("caller", caller(self), caller(new)),
+            ("scope_headers", headers(self), headers(new)),
+            ("profile", profile(self), profile(new)),
+            ("ignore_fields", fields(self), fields(new)),
+        ];
         let changed = settings.into_iter().filter(|(_, old, new)| old != new);
-        changed.map(|(name, old, new)| format!("`{name}` has changed from {old} to {new}"))
+
+        let login = match (self.stores_logins, new.stores_logins) {
+            (Some(false), Some(true)) => Some("the content of a login is now stored"),
+            (Some(true), Some(false)) => Some("the content of a login is no longer stored"),
+            _ => None,
+        };
+
+        changed
+            .map(|(name, old, new)| format!("`{name}` has changed from {old} to {new}"))
+            .chain(login.filter(|_| is_login(path)).map(str::to_owned))
     }
 }
 

@@ -114,7 +114,7 @@ impl GateState {
             _ => Caller::of(route, &parts.headers, &query_credentials),
         };
 
-        // A password could be guessed from this digest too. No replay needs it.
+        // A password could be guessed from this digest too.
         if is_secret {
             caller.proof = Default::default();
         }
@@ -147,7 +147,8 @@ impl GateState {
 
         let mut claim = owner::claim(route, &caller, &parts.headers, is_random);
         route.hints.on_request(&claim, &key);
-        if is_secret && !is_random {
+        // Without a proof, not even a result that a person has settled may be replayed.
+        if is_secret {
             claim = Claim::of_guest();
         }
         let records = records.note(claim.note(&parts));

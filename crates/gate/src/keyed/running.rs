@@ -474,9 +474,10 @@ fn refusal(keyed: &KeyedRequest, error: &Error) -> Rejection {
     let mut refusal = keyed.claim.refusal(error, &keyed.key, owner::ADVICE);
     if keyed.is_secret && error.code() == Some(Code::ResultNotRetained) {
         refusal.reason =
-            "the request has run, but its path looks like a login, so its response was \
-            not stored. To let a login run again, set `ignore_key = true` for its route in the \
-            settings of the gate. To store the response, set it to false"
+            "a request with this key has run. Its path looks like a login, so nothing was stored \
+            that shows whose it was, or its response. To let a login run again, set \
+            `ignore_key = true` for its route in the settings of the gate. If it is no login, set \
+            that to false"
                 .to_owned();
     }
     refusal

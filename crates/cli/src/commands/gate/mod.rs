@@ -46,6 +46,8 @@ const SERVERS_FILE: &str = "servers";
 const OWNS_RECORDS: &str = "owns-records";
 /// The state of a request with an unknown outcome.
 const UNKNOWN: &str = "needs-reconcile";
+/// The state of one that the gate repeats or settles itself, but only for its owner.
+const ABANDONED: &str = "abandoned";
 /// How many connections may wait to be accepted.
 const BACKLOG: u32 = 1024;
 const HEADINGS: &str = "KEY, REQUEST, STATE, RESPONSE, SINCE, CALLER";
@@ -748,7 +750,7 @@ async fn settle_requests(
     if yes {
         for_requests(client, filter, UNKNOWN, settle).await?;
     } else if filter.key.is_some()
-        && let open = find_requests(client, filter, UNKNOWN).await?
+        && let open = find_undecided(client, filter).await?
         && open.len() <= 1
     {
         settle(open).await?;
@@ -838,6 +840,16 @@ async fn for_requests(
         handle(requests).await?;
     }
     Ok(())
+}
+
+/// The requests under the filter's key that wait for a person, or else for their owner's retry.
+async fn find_undecided(client: &Client, filter: &RequestFilter) -> Result<Vec<Request>, Failure> {
+    let mut requests = find_requests(client, filter, UNKNOWN).await?;
+    if requests.is_empty() {
+        requests = find_requests(client, filter, ABANDONED).await?;
+        requests.retain(|(record, _)| !is_second_record(record));
+    }
+    Ok(requests)
 }
 
 /// Collects the matching requests. The filter must have a key, so that they are few.

@@ -172,6 +172,27 @@ fn a_gate_takes_no_connection_while_it_may_still_refuse_to_start() {
 }
 
 #[test]
+fn every_setting_that_decides_a_scope_is_compared() {
+    let app = App::charging();
+    let mut gate = Gate::with(&app, "# nothing");
+    gate.keyed("/classes/42/sign-in", UUID, "Authorization: Bearer ada\r\n", "{}");
+
+    for (settings, change) in [
+        ("[[route]]\nmatch = 'POST /classes/*'\nignore_key = false", "a login is now stored"),
+        ("required = true", "a login is now stored"),
+        ("profile = 'webhook'\nkey = '/id'", "`profile`"),
+        ("ignore_fields = ['/sent_at']", "`ignore_fields`"),
+    ] {
+        change_settings(&mut gate, settings);
+        let (said, _) = refused_change(&gate);
+        assert!(said.contains(change), "{said}");
+    }
+
+    change_settings(&mut gate, "[[route]]\nmatch = 'POST /classes/*'\nignore_key = true");
+    gate.start_again();
+}
+
+#[test]
 fn a_refusal_names_every_change_that_its_flag_would_accept() {
     let app = App::charging();
     let mut gate = Gate::with(&app, "# nothing");

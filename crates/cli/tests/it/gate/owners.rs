@@ -132,6 +132,37 @@ fn a_login_runs_once_and_leaves_no_trace_of_its_content() {
 }
 
 #[test]
+fn the_settled_result_of_a_login_is_not_replayed() {
+    let app = App::start(|_, conn| respond(conn, 500, "", ""));
+    let gate = Gate::with_defaults(&app);
+    let log_in =
+        |user| gate.keyed("/login", UUID, &format!("Authorization: Bearer {user}\r\n"), user);
+    log_in("ada");
+    ok(gate.records(), &["gate", "settle", "complete", UUID, "--status=201", "--body=ticket"]);
+
+    assert_eq!(log_in("bob").summary(), "409 caller-unsure");
+    assert_eq!(app.runs(), 1);
+}
+
+#[test]
+fn a_person_settles_an_outcome_that_only_its_owner_could_repeat() {
+    let app = App::start(|_, conn| respond(conn, 500, "", ""));
+    let gate = Gate::with(&app, "on_unknown = 'retry'");
+
+    for (decision, runs) in [("release", 2), ("complete", 3)] {
+        let key = format!("invoice-to-{decision}");
+        let send = |tenant| bill(&gate, &key, &format!("{FRONT_END}X-Tenant-Id: {tenant}\r\n"));
+        send("acme");
+        assert_eq!(send("globex"), "409 caller-unsure");
+
+        ok(gate.records(), &["gate", "settle", decision, &key]);
+
+        send("globex");
+        assert_eq!(app.runs(), runs);
+    }
+}
+
+#[test]
 fn a_client_follows_a_redirect_to_another_host_with_its_key() {
     let app = App::start(|request, conn| match &*request.header("x-forwarded-host") {
         "shop.example" => respond(conn, 308, "Location: http://www.shop.example/invoices\r\n", ""),
