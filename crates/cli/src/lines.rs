@@ -6,6 +6,10 @@ use crate::error::Failure;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Windows' `copy a+b` ends its result with this.
 const END_OF_FILE: char = '\x1a';
+/// The byte order mark of a part in the other kind of UTF-16.
+const SWAPPED_MARK: char = '\u{fffe}';
+const NOT_IN_A_LINE: [char; 5] = ['\0', '\r', BYTE_ORDER_MARK, END_OF_FILE, SWAPPED_MARK];
+const MIXED: &str = "convert each part to UTF-8 before you join them";
 
 /// A list in which no line can be misread.
 pub(crate) struct Lines {
@@ -20,29 +24,23 @@ impl Lines {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
-        const MIXED: &str = "convert each part to UTF-8 before you join them";
-
-        if ends_in_utf8_after_utf16(bytes) {
-            return Err(format!(
-                "it begins in UTF-16, and seems to end in another encoding: {MIXED}. If it is all \
-                 UTF-16, end it with a line break"
-            ));
-        }
+        check_one_encoding(bytes)?;
 
         // Old spreadsheets on a Mac end each line with only a carriage return.
         let text = tenure_text::decode(bytes).map_err(|error| error.to_string())?;
         let lines = Self { line_end: if text.contains('\n') { '\n' } else { '\r' }, text };
 
         for (number, line) in (1..).zip(lines.with_blanks()) {
-            let problem = match line.chars().find(|it| ['\0', '\r', BYTE_ORDER_MARK].contains(it)) {
+            let problem = match line.chars().find(|it| NOT_IN_A_LINE.contains(it)) {
                 None => continue,
                 Some('\0') => format!("a NUL byte, so it is binary or UTF-16: {MIXED}"),
                 Some('\r') => {
                     "a carriage return in its middle: use one kind of line end".to_owned()
                 }
+                Some(SWAPPED_MARK) => format!("another encoding: {MIXED}"),
                 Some(_) => {
-                    "a byte order mark in its middle: end each file with a line break before \
-                    you join them"
+                    "a byte order mark or a Ctrl-Z in its middle: end each file with a line break \
+                    before you join them"
                         .to_owned()
                 }
             };
@@ -65,14 +63,18 @@ impl Lines {
     }
 }
 
-/// After a mark of UTF-16, a part in UTF-8 would be decoded as other letters. It has no NUL byte,
-/// which every line end in UTF-16 has.
-fn ends_in_utf8_after_utf16(bytes: &[u8]) -> bool {
-    let ([0xff, 0xfe, text @ ..] | [0xfe, 0xff, text @ ..]) = bytes else { return false };
-    let tail = text.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+/// After a mark of UTF-16, a part in another encoding would be decoded as other letters. It has no
+/// NUL byte, which every line end in UTF-16 has.
+pub(crate) fn check_one_encoding(bytes: &[u8]) -> Result<(), String> {
+    let ([0xff, 0xfe, text @ ..] | [0xfe, 0xff, text @ ..]) = bytes else { return Ok(()) };
+    if text.rsplit(|byte| *byte == 0).next().unwrap_or_default().len() <= 1 {
+        return Ok(());
+    }
 
-    let is_text = |tail: &str| tail.chars().all(|char| !char.is_control() || char.is_whitespace());
-    tail.len() > 1 && str::from_utf8(tail).is_ok_and(is_text)
+    Err(format!(
+        "it begins in UTF-16, and may end in another encoding: {MIXED}. If it is all UTF-16, end it \
+         with a line break"
+    ))
 }
 
 #[cfg(test)]
@@ -104,6 +106,9 @@ mod tests {
             ([b"ada\n".into(), utf16("bob\r\n")].concat(), "line 2 has a NUL byte"),
             ([utf16("\u{feff}ada\r\n"), b"bob\n".into()].concat(), "another encoding"),
             ([utf16("\u{feff}ada\r\n"), b"cyd1".into()].concat(), "another encoding"),
+            ([utf16("\u{feff}ada\r\n"), b"b\xf6b\r\n\x1a".into()].concat(), "another encoding"),
+            (b"\xff\xfea\0\n\0\xfe\xff\0b\0\n".into(), "another encoding"),
+            ("ada\x1abob\r\n\x1a".into(), "Ctrl-Z"),
             (b"\xfe\xff\0a\0\nbob\n".into(), "another encoding"),
             ("ada\nbob\rcy\n".into(), "line 2 has a carriage return"),
             ("ada\u{feff}bob\n".into(), "line 1 has a byte order mark"),

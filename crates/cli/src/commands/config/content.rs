@@ -1,12 +1,14 @@
 //! Reads what `config put` and `config set-schema` publish, and refuses what no reader could use.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::PathBuf;
 
 use clap::Args;
 
 use crate::common::{flag, payload, quoted, read_file};
 use crate::error::Failure;
+use crate::lines::check_one_encoding;
 
 /// The server's limit for a schema.
 const SCHEMA_BYTES_MAX: usize = 64 << 10;
@@ -69,8 +71,12 @@ impl Content {
         let source = self.file.as_ref().map_or("the content".into(), |file| file.to_string_lossy());
         let refuse = |reason: &str| Failure::usage(format!("cannot publish {source}: {reason}"));
 
-        let text =
-            tenure_text::decode(&self.read_bytes()?).map_err(|it| refuse(&it.to_string()))?;
+        let bytes = self.read_bytes()?;
+        check_one_encoding(&bytes).map_err(|reason| refuse(&reason))?;
+        let text = tenure_text::decode(&bytes).map_err(|it| refuse(&it.to_string()))?;
+        if text.contains("\n\u{feff}") {
+            return Err(refuse("it has a byte order mark in its middle: remove that"));
+        }
         if text.contains('\0') {
             return Err(refuse("it has a NUL byte, so it is binary or UTF-16: save it as UTF-8"));
         }
@@ -92,8 +98,10 @@ impl Content {
 /// `--file` is easily forgotten, and curl and Consul read a file after an `@`.
 fn refuse_file_name(content: &str) -> Result<(), Failure> {
     let names = [content, content.strip_prefix('@').unwrap_or(content)];
-    let Some(file) = names.into_iter().find(|name| *name != "-" && Path::new(name).is_file())
-    else {
+    let is_file = |name: &str| {
+        std::fs::metadata(name).is_ok_and(|it| it.is_file() || it.file_type().is_fifo())
+    };
+    let Some(file) = names.into_iter().find(|name| *name != "-" && is_file(name)) else {
         return Ok(());
     };
 
@@ -106,8 +114,9 @@ fn refuse_file_name(content: &str) -> Result<(), Failure> {
 }
 
 fn is_text(media_type: &str) -> bool {
-    let kinds = ["text/", "json", "yaml", "toml", "xml"];
-    media_type.is_empty() || kinds.iter().any(|kind| media_type.contains(kind))
+    let name = media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let formats = ["json", "yaml", "toml", "xml"];
+    name.is_empty() || name.starts_with("text/") || formats.iter().any(|it| name.ends_with(it))
 }
 
 /// Keeps the order of members and the digits of numbers, which a parser would not.
@@ -124,9 +133,39 @@ fn without_white_space(json: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn joined_files_are_refused() {
+        for (bytes, cause) in [
+            (&b"\xff\xfea\0\n\0bb: 2\n"[..], "another encoding"),
+            ("\u{feff}a: 1\n\u{feff}b: 2\n".as_bytes(), "byte order mark"),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, bytes).unwrap();
+            let content = Content { content: None, file: Some(file.path().to_owned()) };
+
+            assert!(content.read_setting("").unwrap_err().message.contains(cause));
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_pipe_is_no_content() {
+        let (pipe, _) = std::io::pipe().unwrap();
+        let name = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&pipe));
+
+        refuse_file_name(&name).unwrap_err();
+    }
+
+    #[test]
+    fn only_the_end_of_a_media_type_names_its_format() {
+        assert!(is_text("Text/Plain") && is_text("application/ld+json; charset=utf-8"));
+        assert!(!is_text("application/vnd.openxmlformats-officedocument.spreadsheetml.sheet"));
+    }
+
     #[test]
     fn only_the_white_space_outside_of_strings_is_removed() {
-        let json = super::without_white_space("{ \"a \\\" b\\\\\" :\n 1.50 }");
+        let json = without_white_space("{ \"a \\\" b\\\\\" :\n 1.50 }");
 
         assert_eq!(json, r#"{"a \" b\\":1.50}"#);
     }

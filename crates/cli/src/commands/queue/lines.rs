@@ -31,6 +31,8 @@ const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 const PIECE_JOBS_MAX: usize = 100;
 /// When the command explains why it does nothing yet.
 const SLOW_INPUT: Duration = Duration::from_secs(2);
+/// How long after the end of the input the signal that has caused it may arrive.
+const SIGNAL_DELAY: Duration = Duration::from_millis(20);
 /// How long the piece that is on its way may take after a signal.
 const STOP_WAIT: Duration = Duration::from_secs(2);
 
@@ -119,7 +121,7 @@ async fn read_lines() -> Result<Lines, Failure> {
     };
 
     // Ctrl-C also ends the program that writes the list, and a part must not count as the whole.
-    tokio::task::yield_now().await;
+    sleep(SIGNAL_DELAY).await;
     lines.map_err(io::Error::other)?
 }
 
