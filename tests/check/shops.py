@@ -277,6 +277,16 @@ def unfenced_report():
         call("PUT", "/report", {"by": os.getpid()}, Token=IS_FIXED and str(held.token))
 
 
+def slow_report():
+    """Its successor takes longer than the frozen call may."""
+    with tenure().lock("report", wait=60):
+        time.sleep(3)
+        try:
+            call("PUT", "/report", {"by": os.getpid()})
+        finally:
+            os._exit(0)
+
+
 def unfenced_row():
     with tenure().lock("report", wait=60) as held:
         write = "insert into orders values (1, ?1) on conflict do update set value = ?1"

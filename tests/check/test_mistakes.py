@@ -93,6 +93,12 @@ def test_following_the_fix_passes_every_run(tmp_path, name):
     assert mistake.run in [it["name"] for it in result["runs"]]
 
 
+def test_a_frozen_call_arrives_although_its_sender_gives_up_as_it_wakes(tmp_path):
+    result = report(tmp_path, shop("slow_report") + EXCLUSIVE + FENCED, "--only", "freeze:put-report:1")
+
+    assert [it["kind"] for it in result["failures"]] == ["overwritten"]
+
+
 def test_a_skipped_step_counts_as_unknown_although_its_job_has_ended(tmp_path):
     result = report(tmp_path, shop("skipped_mail") + JOB, "--only", "kill-before:mail:1")
 

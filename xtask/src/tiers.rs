@@ -58,7 +58,6 @@ impl Tier {
             clients::CONFORMANCE.with_args("-tier first -strict"),
             clients::HANDLERS.with_args("-seed 1 -seeds 1 -parallel 2"),
             clients::MISHAPS.with_args("--sample"),
-            clients::CHECK.with_args("-m sample"),
             clients::BILLING,
             clients::PAYOUTS,
             clients::PRICING,
@@ -71,7 +70,13 @@ impl Tier {
             dist::SITE,
         ];
         let suites = [&suites[..], &lint::NEW_FILES].concat();
-        Self { suites, alone: vec![clients::PAGE.with_more_args("", PAGE_SAMPLE)] }
+
+        // The programs under `tenure check` have timeouts of a few seconds, in real time.
+        let alone = vec![
+            clients::CHECK.with_args("-m sample"),
+            clients::PAGE.with_more_args("", PAGE_SAMPLE),
+        ];
+        Self { suites, alone }
     }
 
     fn second() -> Self {
@@ -87,7 +92,6 @@ impl Tier {
             &[
                 clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS),
                 clients::MISHAPS,
-                clients::CHECK.with_args("-m not(sample)"),
                 clients::DEPLOY,
                 clients::BILLING.with_args("chaos"),
                 clients::PAYOUTS.with_args("-m tests.chaos"),
@@ -111,6 +115,7 @@ impl Tier {
             consul::PROMISES.with_args(
                 "-n 4 test_replacing.py test_belonging.py test_leaving.py test_retiring.py",
             ),
+            clients::CHECK.with_args("-m not(sample)"),
             clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE),
         ];
 

@@ -84,7 +84,7 @@ impl Run {
         let after_successor = self.writes().await;
         self.tell_state(successor, &at_freeze, &after_successor);
         self.tell_of(holder, Mark::Plain, "wakes up");
-        self.set_frozen(holder, false);
+        self.wake(holder).await;
         self.await_rest(holder, pause + TERM).await;
 
         let at_end = self.writes().await;

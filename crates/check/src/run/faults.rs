@@ -92,8 +92,20 @@ impl Run {
 
     /// Freezes a process, and holds its call until it wakes.
     pub(super) async fn hold_frozen(&self, process: ProcessId, moment: &str) {
+        self.lock().holds_frozen_call = true;
         self.freeze(process, moment);
         let is_awake = |state: &State| state.processes[process].status != Status::Frozen;
         while !self.wait_until(HOLD_MAX, is_awake).await {}
+        self.lock().holds_frozen_call = false;
+    }
+
+    /// The held call goes first. Otherwise the process could find that the call has timed out, and
+    /// close its connection, which would drop the call.
+    pub(super) async fn wake(&self, process: ProcessId) {
+        if let status @ Status::Frozen = &mut self.lock().processes[process].status {
+            *status = Status::Woken;
+        }
+        self.wait_until(HOLD_MAX, |state| !state.holds_frozen_call).await;
+        self.set_frozen(process, false);
     }
 }

@@ -75,6 +75,7 @@ struct State {
     is_triggered: bool,
     /// The calls that are being served or held.
     open_calls: usize,
+    holds_frozen_call: bool,
     /// When the latest request went to an allowed port, if it has no response yet.
     port_request: Option<Instant>,
     skipped: Duration,
